@@ -40,7 +40,7 @@ pub type Handle = u64;
 pub type LockOwner = u64;
 
 /// A name in a directory that has been listed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Place {
     pub dir: FileId,
     pub name: OsString,
@@ -226,6 +226,8 @@ pub enum Request {
     ReleaseLocks(FileId, LockOwner),
     /// The answer to [`Message::CatchUp`].
     CaughtUp(u8),
+    /// Opens whichever file has the name, for reading, and asks for [`Reply::Opened`].
+    OpenName(Place, Handle),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,6 +236,7 @@ pub enum Reply {
     Data(ByteBuf),
     Space { block_bytes: u32, blocks: u64, free_blocks: u64, files: u64, free_files: u64 },
     Conflict(Option<(Range, LockMode)>),
+    Opened(Attributes),
 }
 
 /// Where and how the guest mounts the directory.
@@ -290,7 +293,9 @@ pub enum Message {
 impl Message {
     fn all_attributes(&mut self) -> Vec<&mut Attributes> {
         match self {
-            Message::Start(_, attributes) | Message::Found(_, attributes) => vec![attributes],
+            Message::Start(_, attributes)
+            | Message::Found(_, attributes)
+            | Message::Reply(Ok(Reply::Opened(attributes))) => vec![attributes],
             Message::Listing { entries, .. } => entries.iter_mut().map(|(_, attributes)| attributes).collect(),
             Message::Changes(changes) => changes.iter_mut().filter_map(|(change, _)| change.attributes()).collect(),
             _ => Vec::new(),

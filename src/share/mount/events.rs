@@ -33,8 +33,11 @@ impl Events {
         self.0.is_empty()
     }
 
-    pub(super) fn take(&mut self) -> BTreeMap<Place, Event> {
-        std::mem::take(&mut self.0)
+    /// The old name of a renamed file comes before its new one.
+    pub(super) fn take(&mut self) -> Vec<(Place, Event)> {
+        let mut events = Vec::from_iter(std::mem::take(&mut self.0));
+        events.sort_by_key(|(_, event)| event.is_created);
+        events
     }
 
     pub(super) fn removed(&mut self, place: &Place, file: Removed) {

@@ -164,7 +164,13 @@ impl Files {
 
     pub(super) fn open(&self, id: FileId, writes: bool) -> Result<Handle, Errno> {
         let handle = self.new_handle();
-        self.inode(id)?.opens.insert(handle, Open { writes, ..Open::default() });
+        let mut inode = self.inode(id)?;
+        if writes && inode.names.is_empty() && !inode.has_writers() {
+            // Only readers keep this file. The kernel looks again, and the data goes to the one that has the name.
+            return Err(Errno::ESTALE);
+        }
+        inode.opens.insert(handle, Open { writes, ..Open::default() });
+        drop(inode);
         if writes || !self.fetch(id).unwrap_or(false) {
             self.open_on_server(id, handle, writes).inspect_err(|_| self.close(id, handle))?;
         } else {
@@ -180,6 +186,8 @@ impl Files {
         let request = match inode.contents {
             // The open has found it through a name that the kernel is about to forget.
             _ if inode.names.is_empty() || !is_small_file(&inode) => return Ok(false),
+            // It is likely to be gone before a later read.
+            _ if inode.pin().is_some() => return Ok(false),
             Contents::Used => return Ok(true),
             Contents::Here { .. } => Some(0),
             Contents::Requested(number) => Some(number),
@@ -233,7 +241,13 @@ impl Files {
     }
 
     fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
-        self.link.call(Request::Open { target: self.target(id, None)?, handle, writes })?;
+        let open = |through| self.link.call(Request::Open { target: self.target(id, through)?, handle, writes });
+        let pin = if writes { None } else { self.inode(id)?.pin() };
+        match open(pin) {
+            // The pin has just expired.
+            Err(Errno::EBADF) => open(None)?,
+            outcome => outcome?,
+        };
         if let Ok(mut inode) = self.inode(id)
             && let Some(open) = inode.opens.get_mut(&handle)
         {

@@ -2,7 +2,7 @@
 //!
 //! The thread that receives never waits for the kernel, which may be waiting for an answer.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fs::File;
 use std::io::{BufWriter, Read, Write};
 use std::time::Duration;
@@ -173,7 +173,7 @@ impl Link {
     }
 
     /// Returns changes that programs can see already. None at the end.
-    pub(super) fn next_events(&self) -> Option<BTreeMap<Place, Event>> {
+    pub(super) fn next_events(&self) -> Option<Vec<(Place, Event)>> {
         let mut state = self.state();
         self.on_event.wait_while(&mut state, |state| state.replica.events.is_empty() && state.phase != Phase::Ended);
         let events = state.replica.events.take();

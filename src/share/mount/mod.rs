@@ -9,6 +9,7 @@ mod locks;
 mod mount_point;
 mod names;
 mod own_mount;
+mod pins;
 mod prefetch;
 mod replay;
 mod replica;
@@ -39,6 +40,7 @@ use locks::Locks;
 use mount_point::{FS_TYPE, MountPoint, is_mounted};
 use names::Names;
 use own_mount::OwnMount;
+use pins::Pins;
 use replay::Replay;
 use replica::Invalidation;
 use replies::Replies;
@@ -127,6 +129,8 @@ impl Share {
         self.end_after(hold_slow_readers)?;
         let (locks, serve_locks) = Locks::new(files.clone(), own_mount.clone());
         self.end_after(serve_locks)?;
+        let (pins, expire_pins) = Pins::new(files.clone());
+        self.end_after(expire_pins)?;
         let replay = Arc::new(Replay::new(files.clone(), own_mount.clone()));
         let replies = Arc::new(Replies { device: device.try_clone()?, owner });
         let names = Names {
@@ -134,6 +138,7 @@ impl Share {
             replies: replies.clone(),
             own_mount: own_mount.clone(),
             replay: replay.clone(),
+            pins,
             local,
             listings: Mutex::default(),
         };

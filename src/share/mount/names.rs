@@ -10,15 +10,17 @@ use parking_lot::Mutex;
 use super::files::Files;
 use super::local::LocalDirectory;
 use super::own_mount::OwnMount;
+use super::pins::Pins;
 use super::replay::{Before, Replay};
 use super::replies::{Body, Entry, Replies};
-use crate::protocol::{FileId, Handle, NewFile, Place, Request};
+use crate::protocol::{FileId, Handle, NewFile, Place, Request, Version};
 
 pub(super) struct Names {
     pub(super) files: Arc<Files>,
     pub(super) replies: Arc<Replies>,
     pub(super) own_mount: Arc<OwnMount>,
     pub(super) replay: Arc<Replay>,
+    pub(super) pins: Pins,
     pub(super) local: Vec<Arc<LocalDirectory>>,
     /// The names that each open directory had at its first read. Offsets refer to them.
     pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
@@ -27,8 +29,9 @@ pub(super) struct Names {
 impl Names {
     pub(super) fn entry(&self, id: FileId) -> Result<Entry, Errno> {
         let inode = self.files.stat(id)?;
-        // The lookup that follows a readdir starts the watch.
-        let is_cacheable = !self.files.needs_watch(&inode);
+        // Only a lookup starts a watch or pins a file. A cached name must not lead to a file that only its pin keeps.
+        let needs_lookup = self.files.needs_watch(&inode) || inode.is_volatile() || inode.pin().is_some();
+        let is_cacheable = !needs_lookup;
         Ok(Entry { attributes: inode.attributes.clone(), generation: inode.generation, is_cacheable })
     }
 
@@ -53,7 +56,17 @@ impl Names {
             };
         }
         // A miss is not cached. Its invalidation could lose the race with a lock file, and some kernels ignore it.
-        self.reply_entry(caller, self.existing(place), reply);
+        self.reply_entry(caller, self.find_for_use(caller, place), reply);
+    }
+
+    fn find_for_use(&self, caller: &Caller, place: &Place) -> Result<FileId, Errno> {
+        let known = self.existing(place)?;
+        let is_steady = self.files.inode(known).is_ok_and(|inode| !inode.is_volatile());
+        if is_steady || self.files.link.version == Version::One || self.own_mount.is_caller(caller.pid()) {
+            return Ok(known);
+        }
+        // The server cannot open a symbolic link, or a file that the user may not read.
+        self.pins.pin(place, known).or_else(|_| self.existing(place))
     }
 
     pub(super) fn create(&self, caller: &Caller, place: Place, new: NewFile, reply: ReplyEntry) {
@@ -89,8 +102,13 @@ impl Names {
 
     pub(super) fn rename(&self, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {
         if let Some(local) = self.local_at(to) {
-            // Cargo renames a new directory to `target`, and accepts a failure if that exists afterwards. mv copies.
-            return drop(local.create(|| reply.error(Errno::EXDEV)));
+            // Cargo renames a new cache directory to `target`, and accepts a failure if that exists afterwards.
+            let tag = self.existing(&from).and_then(|dir| self.existing(&Place { dir, name: "CACHEDIR.TAG".into() }));
+            if tag.is_ok() && flags == 0 {
+                return drop(local.create(|| reply.error(Errno::EXDEV)));
+            }
+            // mv(1) then copies.
+            return reply.error(Errno::EXDEV);
         }
         match self.files.unlink(to, Request::Rename { from, to: to.clone(), flags }) {
             Ok(()) => reply.ok(),

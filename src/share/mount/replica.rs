@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fuser::Errno;
 
@@ -12,6 +12,8 @@ use crate::protocol::{Attributes, Cause, Change, FileId, Handle, LockOwner, Plac
 
 /// Directories can form a cycle between two messages.
 const DEPTH_MAX: usize = 256;
+/// For this long after a replacement, another one is likely.
+const VOLATILE_DURATION: Duration = Duration::from_secs(2);
 
 pub(super) struct Inode {
     pub(super) attributes: Attributes,
@@ -34,6 +36,8 @@ pub(super) struct Inode {
     pub(super) needs_stat: bool,
     /// The number of the last request that wrote to it.
     pub(super) last_write: u64,
+    /// When somebody else put it in the place of another file.
+    replaced_another: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -46,6 +50,8 @@ pub(super) struct Open {
     pub(super) error: Option<Errno>,
     /// Those who have asked for a byte-range lock through it.
     pub(super) lock_owners: BTreeSet<LockOwner>,
+    /// Since when it keeps the file of a lookup, if no program has opened it.
+    pub(super) pinned: Option<Instant>,
     pub(super) has_locked: bool,
     /// When one of its descriptors was closed. The kernel reports that only for writers.
     pub(super) last_close: Option<Instant>,
@@ -187,6 +193,13 @@ impl Replica {
         self.set_entry(place, Some(attributes), if is_new_to_kernel { Cause::Guest } else { Cause::Host });
     }
 
+    /// The file may have lost its name already.
+    pub(super) fn add_pin(&mut self, attributes: Attributes, handle: Handle) {
+        let generation = self.new_generation();
+        let inode = self.inodes.entry(attributes.id).or_insert_with(|| Box::new(Inode::new(attributes, generation)));
+        inode.opens.insert(handle, Open { is_held: true, pinned: Some(Instant::now()), ..Open::default() });
+    }
+
     pub(super) fn close(&mut self, id: FileId, handle: Handle) -> Option<Open> {
         let inode = self.inodes.get_mut(&id)?;
         let open = inode.opens.remove(&handle);
@@ -243,6 +256,9 @@ impl Replica {
             let inode = entry.or_insert_with(|| Box::new(Inode::new(attributes.clone(), generation)));
             inode.names.reserve_exact(1);
             inode.names.push(place);
+            if old.is_some() && cause != Cause::Guest {
+                inode.replaced_another = Some(Instant::now());
+            }
             // An editor renames a file before it deletes it. Its readers could then not fetch it again.
             let has_same_data =
                 (inode.attributes.size, inode.attributes.modified) == (attributes.size, attributes.modified);
@@ -325,7 +341,17 @@ impl Inode {
             keeps_pages: false,
             needs_stat: false,
             last_write: 0,
+            replaced_another: None,
         }
+    }
+
+    pub(super) fn pin(&self) -> Option<Handle> {
+        self.opens.iter().rfind(|(_, open)| open.pinned.is_some()).map(|(handle, _)| *handle)
+    }
+
+    /// True if its name may pass to another file at any moment.
+    pub(super) fn is_volatile(&self) -> bool {
+        self.replaced_another.is_some_and(|time| time.elapsed() < VOLATILE_DURATION)
     }
 
     pub(super) fn has_writers(&self) -> bool {

@@ -19,6 +19,21 @@ pub(super) fn descriptor_limit() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
 }
 
+/// Opens a regular file or a directory. Opening anything else could block or have effects.
+pub(super) fn reopen(found: &File, writes: bool) -> io::Result<File> {
+    let metadata = found.metadata()?;
+    if !metadata.is_file() && !metadata.is_dir() {
+        return Err(Errno::INVAL.into());
+    }
+    let open = || File::options().read(true).write(writes).open(path_of(found));
+    let file = if writes { with_owner_access(&[found], open)? } else { open()? };
+    // The kernel does not clear these bits when root writes.
+    if writes && Mode::from_raw_mode(metadata.mode()).intersects(Mode::SUID | Mode::SGID) {
+        rustix::fs::fchmod(&file, Mode::from_raw_mode(metadata.mode() & 0o777))?;
+    }
+    Ok(file)
+}
+
 /// Makes a change. If the modes of these files forbid it, they permit it to their owner for that moment.
 ///
 /// The guest's kernel has checked the modes already, and lets only its root pass them. This grants nothing new: a guest

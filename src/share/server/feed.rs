@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufWriter};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 
+use rustix::time::{ClockId, clock_gettime};
+
+use super::descriptor::path_of;
 use super::scope::{Directory, Scope, check_name, hashed_id};
 use super::watch::Watches;
 use crate::protocol::{self, BATCH_MAX, Cause, Change, FileId, Message, Place};
@@ -26,6 +30,8 @@ pub(super) struct Feed {
     may_relist: bool,
     /// The files that the current request has changed. Their events are most likely its echo.
     own: Vec<FileId>,
+    /// In seconds, by the clock of file times.
+    last_search: i64,
 }
 
 impl Feed {
@@ -38,6 +44,7 @@ impl Feed {
             outdated: BTreeSet::new(),
             may_relist: false,
             own: Vec::new(),
+            last_search: clock_gettime(ClockId::RealtimeCoarse).tv_sec,
         }
     }
 
@@ -184,6 +191,23 @@ impl Feed {
                 self.may_relist = true;
             }
         }
+    }
+
+    /// Reports the files that have changed since the last search. A write through a mapping, or through a hard link
+    /// elsewhere, has no event.
+    pub(super) fn search_for_changes(&mut self) -> io::Result<()> {
+        let since = std::mem::replace(&mut self.last_search, clock_gettime(ClockId::RealtimeCoarse).tv_sec);
+        let mut changed = Vec::new();
+        for dir in self.scope.known_directories() {
+            let Ok(entries) = self.scope.directory(dir).and_then(|dir| path_of(&dir.file).read_dir()) else { continue };
+            for entry in entries.flatten() {
+                let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+                if is_file && entry.metadata().is_ok_and(|file| file.ctime() >= since) {
+                    changed.push((Place { dir, name: entry.file_name() }, Cause::Host));
+                }
+            }
+        }
+        self.report(changed)
     }
 
     /// Has the guest drop all that it has cached of a directory without events, such as a database's journal.

@@ -2,15 +2,16 @@
 
 mod descriptor;
 mod feed;
+mod git_locks;
 mod hiding;
 mod locks;
+mod neighbours;
 mod requests;
 mod scope;
 mod watch;
-mod writers;
 
 use std::ffi::OsString;
-use std::io::{self, BufReader, BufWriter, PipeReader, Read, Write};
+use std::io::{self, BufReader, BufWriter, PipeReader, PipeWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,11 +21,12 @@ use rustix::io::Errno;
 
 use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Request, Target};
 use feed::Feed;
+use git_locks::GitLocks;
 pub use hiding::{Pattern, PatternError};
 use locks::Locks;
+pub use neighbours::Neighbours;
 use scope::Scope;
 use watch::Watches;
-pub use writers::Writer;
 
 /// The pause between scans of the directories that have no events.
 const SCAN_INTERVAL: Duration = Duration::from_millis(400);
@@ -51,6 +53,26 @@ pub enum Event {
     CaughtUp(u8),
 }
 
+/// Asks for an [`Event::CaughtUp`], which needs a guest of version 2.
+pub struct CatchUp {
+    pub token: u8,
+    /// Also find the changes that have no event, which takes a stat of each file that the guest knows.
+    pub searches: bool,
+}
+
+impl CatchUp {
+    pub fn send(self, mut control: &PipeWriter) -> io::Result<()> {
+        control.write_all(&[self.token, self.searches.into()])
+    }
+
+    /// None at the end of the pipe.
+    fn receive(mut control: &PipeReader) -> Option<CatchUp> {
+        let mut bytes = [0; 2];
+        control.read_exact(&mut bytes).ok()?;
+        Some(CatchUp { token: bytes[0], searches: bytes[1] != 0 })
+    }
+}
+
 pub struct Server {
     scope: Scope,
     watches: Watches,
@@ -68,23 +90,33 @@ impl Server {
         std::fs::read_link(descriptor::path_of(&self.scope.find(&Target::Root)?))
     }
 
+    /// The device and the inode of that directory.
+    pub fn inode(&self) -> (u64, u64) {
+        self.scope.root_inode
+    }
+
     /// `path` starts from the directory.
     pub fn hides(&self, path: &Path) -> bool {
         self.scope.is_hidden(path)
     }
 
-    /// Serves until the guest closes the stream. The end of `control` asks the guest to do so. Each byte from `control`
-    /// is a token for an [`Event::CaughtUp`], which needs a guest of version 2.
+    /// Serves until the guest closes the stream. `control` carries [`CatchUp`]s, and its end asks the guest to close.
     pub fn run(self, stream: UnixStream, control: PipeReader, on_event: impl FnMut(Event)) -> io::Result<()> {
         let output = BufWriter::with_capacity(DATA_BYTES_MAX as usize, stream.try_clone()?);
         let mut connection = Connection {
             feed: Feed::new(self.scope, self.watches, output),
             input: BufReader::with_capacity(DATA_BYTES_MAX as usize, stream),
             locks: Locks::new(self.mount.is_read_only),
+            git_locks: GitLocks::default(),
             control: Some(control),
             next_scan: Instant::now(),
         };
-        match connection.serve(&self.mount, on_event) {
+        let outcome = connection.serve(&self.mount, on_event);
+        // Any other share may be mounted again under a git that still runs.
+        if self.mount.is_private {
+            connection.git_locks.remove_all(&connection.feed.scope);
+        }
+        match outcome {
             Err(error) if is_closed(&error) => Ok(()),
             ended => ended,
         }
@@ -99,6 +131,7 @@ struct Connection {
     feed: Feed,
     input: BufReader<UnixStream>,
     locks: Locks,
+    git_locks: GitLocks,
     control: Option<PipeReader>,
     next_scan: Instant,
 }
@@ -121,7 +154,9 @@ impl Connection {
             } else {
                 requests::handle(&mut self.feed, &mut self.locks, &request)
             };
-            if outcome.is_err() {
+            if outcome.is_ok() {
+                self.git_locks.record(&self.feed.scope, &request);
+            } else {
                 requests::correct_replica(&mut self.feed, request)?;
             }
             self.feed.report_events()?;
@@ -165,14 +200,15 @@ impl Connection {
     }
 
     fn read_control(&mut self) -> io::Result<()> {
-        let Some(control) = &mut self.control else { return Ok(()) };
-        let mut token = [0];
-        if control.read(&mut token)? == 0 {
+        let Some(CatchUp { token, searches }) = self.control.as_ref().and_then(CatchUp::receive) else {
             self.control = None;
             return self.feed.send(Message::End);
-        }
+        };
         self.feed.scan();
         self.feed.report_events()?;
-        self.feed.send(Message::CatchUp(token[0]))
+        if searches {
+            self.feed.search_for_changes()?;
+        }
+        self.feed.send(Message::CatchUp(token))
     }
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::descriptor::{path_of, with_owner_access};
+use super::descriptor::{path_of, reopen, with_owner_access};
 use super::feed::Feed;
 use super::locks::{Locks, OpenFile, set_flock};
 use super::scope::Scope;
@@ -38,6 +38,7 @@ pub(super) fn is_write(request: &Request) -> bool {
         | Request::Space
         | Request::Watch(_)
         | Request::Lookup(..)
+        | Request::OpenName(..)
         | Request::TestLock { .. }
         | Request::ReleaseLocks(..)
         | Request::CaughtUp(_) => false,
@@ -52,10 +53,11 @@ pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> i
         Request::Fetch(target) => fetch(feed, target)?,
         Request::Open { target, handle, writes } => {
             feed.scope.check_room_for_file()?;
-            let file = feed.scope.open(target, *writes)?;
+            let file = reopen(&feed.scope.find(target)?, *writes)?;
             feed.report_file(&file, Cause::Host)?;
             feed.scope.hold(*handle, file);
         }
+        Request::OpenName(place, handle) => return open_name(&mut feed.scope, place, *handle),
         Request::Close(handle) => {
             locks.close(*handle);
             feed.scope.close(*handle);
@@ -163,6 +165,14 @@ fn lock(
 fn open_file(feed: &Feed, handle: Handle) -> io::Result<OpenFile> {
     let file = feed.scope.find(&Target::Open(handle))?;
     Ok(OpenFile { id: feed.scope.attributes(&file)?.id, file, handle })
+}
+
+fn open_name(scope: &mut Scope, place: &Place, handle: Handle) -> io::Result<Reply> {
+    scope.check_room_for_file()?;
+    let file = reopen(&scope.step(&scope.parent(place)?.file, &place.name)?, false)?;
+    let attributes = scope.attributes(&file)?;
+    scope.hold(handle, file);
+    Ok(Reply::Opened(attributes))
 }
 
 fn fetch(feed: &mut Feed, target: &Target) -> io::Result<()> {

@@ -15,7 +15,7 @@ use rustix::fs::{FileType, FsWord, Mode, OFlags};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::descriptor::{descriptor_limit, path_of, with_owner_access};
+use super::descriptor::{descriptor_limit, path_of, reopen};
 use super::hiding::Pattern;
 use crate::protocol::{Attributes, FileId, Handle, NAME_BYTES_MAX, Place, ROOT, Target, Time};
 
@@ -33,7 +33,7 @@ const CLOSED_FILE_SYSTEMS: [FsWord; 4] = [rustix::fs::PROC_SUPER_MAGIC, SYSFS, F
 
 pub(super) struct Scope {
     root: File,
-    root_inode: (u64, u64),
+    pub(super) root_inode: (u64, u64),
     /// False on overlayfs, which copies a file at its first change.
     has_stable_births: bool,
     hidden: Vec<Pattern>,
@@ -165,23 +165,10 @@ impl Scope {
         }
     }
 
-    /// Opens a regular file or a directory. Opening anything else could block or have effects.
+    /// An open file is returned as it is.
     pub(super) fn open(&self, target: &Target, writes: bool) -> io::Result<File> {
         let found = self.find(target)?;
-        if let Target::Open(_) = target {
-            return Ok(found);
-        }
-        let metadata = found.metadata()?;
-        if !metadata.is_file() && !metadata.is_dir() {
-            return Err(Errno::INVAL.into());
-        }
-        let open = || File::options().read(true).write(writes).open(path_of(&found));
-        let file = if writes { with_owner_access(&[&found], open)? } else { open()? };
-        // The kernel does not clear these bits when root writes.
-        if writes && Mode::from_raw_mode(metadata.mode()).intersects(Mode::SUID | Mode::SGID) {
-            rustix::fs::fchmod(&file, Mode::from_raw_mode(metadata.mode() & 0o777))?;
-        }
-        Ok(file)
+        if let Target::Open(_) = target { Ok(found) } else { reopen(&found, writes) }
     }
 
     pub(super) fn step(&self, dir: &File, name: &OsStr) -> io::Result<File> {
@@ -243,6 +230,10 @@ impl Scope {
         }
         self.directories.insert(id, place);
         Ok(())
+    }
+
+    pub(super) fn known_directories(&self) -> Vec<FileId> {
+        self.directories.keys().copied().chain([ROOT]).collect()
     }
 
     pub(super) fn has_directory(&self, id: FileId) -> bool {

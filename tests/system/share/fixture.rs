@@ -1,10 +1,10 @@
 //! A server and a real mount in this process.
 
 use blixard::share::mount::{LocalFiles, Share};
-use blixard::share::server::{Event, Options, Server};
+use blixard::share::server::{CatchUp, Event, Options, Server};
 use rustix::mount::{UnmountFlags, unmount};
 use std::fs::{self, File};
-use std::io::{self, PipeWriter, Write};
+use std::io::{self, PipeWriter};
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -121,7 +121,11 @@ impl Mounted {
     }
 
     pub(super) fn await_changes(&self) {
-        self.control.as_ref().unwrap().write_all(&[0]).unwrap();
+        self.catch_up(false);
+    }
+
+    pub(super) fn catch_up(&self, searches: bool) {
+        CatchUp { token: 0, searches }.send(self.control.as_ref().unwrap()).unwrap();
         assert_eq!(self.events.recv(), Ok(Event::CaughtUp(0)));
     }
 

@@ -132,7 +132,7 @@ impl Hostile {
         let range = Range { first: offset, last: [0, Range::WHOLE.last, u64::MAX][random.index(3)] };
         let lock_mode = [LockMode::Unlocked, LockMode::Shared, LockMode::Exclusive][random.index(3)];
         let owner = random.below(3);
-        match random.below(23) {
+        match random.below(24) {
             0 => Request::List(target),
             1 => Request::Fetch(target),
             2 => Request::Open { target, handle, writes: mode & 1 == 0 },
@@ -162,7 +162,8 @@ impl Hostile {
             17 => Request::Lock { handle, kind: LockKind::File, mode: lock_mode, dir: id },
             18 => Request::TestLock { handle, owner, range, mode: lock_mode },
             19 => Request::ReleaseLocks(id, owner),
-            20 => Request::Close(handle),
+            20 => Request::OpenName(to, handle),
+            21 => Request::Close(handle),
             _ => Request::Rename { from, to, flags: mode % 5 },
         }
     }
@@ -183,6 +184,7 @@ fn names_and_links_do_not_lead_out() {
         let requests = [
             Request::List(target()),
             Request::Fetch(target()),
+            Request::OpenName(place(ROOT, name), 1),
             Request::Open { target: target(), handle: 1, writes: true },
             chmod(target(), 0o777),
             Request::Create(place(ROOT, name), NewFile::Open { mode: 0o644, handle: 1 }),

@@ -122,6 +122,19 @@ fn a_lost_share_invalidates_only_the_lock_table_of_lmdb() {
     assert_eq!(shell(&share.host, "cat lock.mdb notes-shm"), "\0\0\0\0data");
 }
 
+#[test]
+fn a_lost_command_leaves_none_of_its_lock_files_in_git() {
+    let mut setup = Setup::new();
+    setup.options.mount.is_private = true;
+    shell(&setup.host(), "git init -q; mkdir refs");
+    let mut share = setup.mount("guest");
+    shell(&share.guest, "touch Cargo.lock refs/data.lock; cd .git; touch index.lock refs/heads/main.lock HEAD.lock");
+    shell(&share.host, "cd .git; touch config.lock other; mv other HEAD.lock");
+    share.cut();
+    let left = shell(&share.host, "find . -name '*.lock' | LC_ALL=C sort");
+    assert_eq!(left, "./.git/HEAD.lock ./.git/config.lock ./Cargo.lock ./refs/data.lock");
+}
+
 /// It prints the name of each row after its commit.
 fn start_writer(dir: &Path, name: &str, rows: u64) -> Child {
     let insert = |row| format!("insert into t values('{name}-{row}', randomblob(3000)); select '{name}-{row}'");

@@ -59,6 +59,7 @@ fn a_local_directory_can_be_removed_and_created_again() {
         let in_parallel = "rm -r target; seq 8 | xargs -P 8 -I N mkdir -p target/N; ls target";
         assert_eq!(shell(&app, in_parallel), "1 2 3 4 5 6 7 8");
     }
+    assert_eq!(shell(&app, "mkdir new; touch new/y; rm -r target; mv new target; ls target"), "y");
     let cargo = format!("env -u CARGO_TARGET_DIR {}", env!("CARGO"));
     shell(
         &app,

@@ -163,3 +163,33 @@ fn the_guests_root_passes_the_modes_of_the_users_own_files() {
     assert_eq!(shell(&share.guest, "mv tree/a/b tree; stat -c %a tree/b; rm -rf tree; ls"), "555 foreign");
     assert_eq!(File::create(share.guest.join("foreign/file")).unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
+
+#[test]
+fn a_file_that_is_replaced_all_the_time_is_always_there() {
+    let share = Mounted::new();
+    let [new, file] = ["new", "file"].map(|name| share.host.join(name));
+    let save = move |number: u32| fs::write(&new, number.to_string()).and_then(|()| fs::rename(&new, &file)).unwrap();
+    save(0);
+    share.await_changes();
+    let saver = std::thread::spawn(move || {
+        for number in 1..=2_000 {
+            save(number);
+            std::thread::sleep(Duration::from_micros(500));
+        }
+    });
+    while fs::read_to_string(share.guest.join("file")).unwrap().parse::<u32>().unwrap() < 2_000 {
+        assert!(share.guest.join("file").metadata().unwrap().len() > 0);
+    }
+    saver.join().unwrap();
+}
+
+#[test]
+fn a_new_command_sees_a_change_that_has_no_event() {
+    let setup = Setup::new();
+    shell(&setup.host(), "mkdir dir; echo old >dir/file; ln dir/file ../link");
+    let share = setup.mount("guest");
+    assert_eq!(shell(&share.guest, "cat dir/file"), "old");
+    shell(&share.host, "echo newer >../link");
+    share.catch_up(true);
+    assert_eq!(shell(&share.guest, "cat dir/file"), "newer");
+}

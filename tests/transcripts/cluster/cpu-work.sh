@@ -72,4 +72,14 @@ $ cpu "cat $app/.git/config" --repo --hide ../.git/config; git init -q nested; (
 $ git init -q $SCRATCH/other; cpu "echo gitdir: $SCRATCH/other/.git >../.git" --repo; cpu true --repo
 blixard: cannot share ...does not lead to a git directory that points back to it...
 [exit 125]
+
+# A restart ends a command, but not a share with --keep, which also follows its path to a new directory.
+$ cd $app; git worktree lock ../linked; blixard share lib dev:/etc/acpi --keep >$SCRATCH/share 2>&1 & share=$!; eventually grep ready $SCRATCH/share
+$ rm -r lib; mkdir lib; touch lib/new; eventually blixard exec dev -- test -e /etc/acpi/new
+$ start 'touch .git/index.lock; sleep 1d'; eventually test -e .git/index.lock; blixard kill dev >/dev/null; wait $!; test ! -e .git/index.lock
+blixard: warning: another share has some of these files at a second path...
+blixard: ...
+[exit 125 0]
+$ blixard start dev >/dev/null; eventually grep 'covers files' $SCRATCH/share; blixard exec dev -- ls /etc/acpi; kill $share; wait $share
+new
 $ cd $SCRATCH/alpha/n; clean_up

@@ -8,6 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 #[derive(Debug, Clone, Args)]
@@ -87,6 +89,11 @@ impl ShareOptions {
 }
 
 impl Export {
+    /// The device and the inode of the directory that has the path now.
+    pub(super) fn inode(&self) -> io::Result<(u64, u64)> {
+        self.dir.metadata().map(|found| (found.dev(), found.ino()))
+    }
+
     pub(super) fn server(&self) -> Result<Server, Failure> {
         let files = getrlimit(Resource::Nofile);
         let _fewer_files = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });

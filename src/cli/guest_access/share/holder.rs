@@ -34,7 +34,7 @@ pub(super) enum Answer {
     Joined {
         session: String,
         version: Version,
-        warning: Option<String>,
+        warnings: Vec<String>,
     },
     /// The member's writes are on this machine.
     Left,
@@ -119,13 +119,13 @@ impl Holder {
         for member in &mut self.members {
             let _leaves_at_once = member.send(&welcome).await;
         }
-        self.serve_members().await?;
+        let mut outcome = self.serve_members().await;
         self.listener = None;
         // The first ends what is left of the commands, which may need all directories.
         for mount in self.mounts.drain(..) {
-            mount.end().await?;
+            outcome = outcome.and(mount.end().await);
         }
-        Ok(())
+        outcome
     }
 
     /// Returns when the last one wants to leave.
@@ -135,12 +135,15 @@ impl Holder {
             let departures = select_all(self.members.iter_mut().map(|member| member.receive::<()>().boxed_local()));
             tokio::select! {
                 biased;
-                failure = failures.map(|(failure, ..)| failure) => return Err(failure),
+                (failure, index) = failures.map(|(failure, index, _)| (failure, index)) => {
+                    self.mounts.remove(index);
+                    return Err(failure);
+                }
                 index = departures.map(|(_, index, _)| index) => {
                     if self.members.len() == 1 {
                         return Ok(());
                     }
-                    let answer = farewell(self.catch_up().await);
+                    let answer = farewell(self.catch_up(false).await);
                     let _gone = self.members.swap_remove(index).send(&answer).await;
                 }
                 accepted = accept(self.listener.as_ref()) => match accepted {
@@ -154,7 +157,7 @@ impl Holder {
 
     async fn admit(&mut self, stream: UnixStream) -> Result<(), Failure> {
         let Ok(mut member) = Connection::with_same_user(stream) else { return Ok(()) };
-        if self.catch_up().await.is_err() {
+        if self.catch_up(true).await.is_err() {
             // The connection may be dead without a sign. The command tries again with a new one.
             self.listener = None;
             return Ok(());
@@ -166,12 +169,12 @@ impl Holder {
 
     fn welcome(&self) -> Result<Answer, Failure> {
         let first = self.mounts.first().ok_or(Failure::InvalidArguments("there is no directory to share"))?;
-        Ok(Answer::Joined { session: first.session.clone(), version: first.version, warning: first.warning() })
+        Ok(Answer::Joined { session: first.session.clone(), version: first.version, warnings: first.warnings() })
     }
 
-    async fn catch_up(&mut self) -> Result<(), Failure> {
+    async fn catch_up(&mut self, searches: bool) -> Result<(), Failure> {
         for mount in &mut self.mounts {
-            mount.catch_up().await?;
+            mount.catch_up(searches).await?;
         }
         Ok(())
     }

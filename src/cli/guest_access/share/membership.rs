@@ -10,7 +10,6 @@ use blixard_share::protocol::Version;
 use sha2::{Digest, Sha256};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -48,8 +47,8 @@ impl Membership {
             let not_started = |error| Failure::GuestAccess(format!("cannot start the process for the share: {error}"));
             let mut holder = find_or_start_holder(program, &order).await.map_err(not_started)?;
             match timeout(ANSWER_TIMEOUT, holder.receive()).await {
-                Ok(Some(Answer::Joined { session, version, warning })) => {
-                    warning.into_iter().for_each(warn);
+                Ok(Some(Answer::Joined { session, version, warnings })) => {
+                    warnings.into_iter().for_each(warn);
                     return Ok(Membership { holder, session, version });
                 }
                 Ok(None) => {}
@@ -78,8 +77,7 @@ impl Membership {
 fn address(user: &str, vm: &Object, exports: &[Export]) -> io::Result<String> {
     let mut inodes = Vec::new();
     for export in exports {
-        let metadata = export.dir.metadata()?;
-        inodes.push((metadata.dev(), metadata.ino()));
+        inodes.push(export.inode()?);
     }
     // The time of its creation tells a VM from one with the same number in another cluster.
     let key = (rustix::process::geteuid().as_raw(), user, vm.id(), vm.get("created"), exports, inodes);

@@ -5,23 +5,23 @@ pub(super) mod git;
 pub(crate) mod holder;
 pub(super) mod membership;
 mod mount;
+mod remount;
 
-use super::{catch_all_signals, code_of};
-use blixard_client::failure::{Failure, explained};
+use super::catch_all_signals;
+use blixard_client::failure::Failure;
 use blixard_client::json::Object;
 use blixard_client::output::{print_ready, warn};
-use blixard_client::vm::follow;
 use blixard_ninep::client::Client;
 use blixard_share::protocol::MountSpec;
-use blixard_text::Code;
-use blixard_util::backoff::Backoff;
 use clap::Args;
 use export::{Export, ShareOptions};
 use mount::Mount;
+use remount::remount;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const REMOUNT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+/// Any parent may be replaced along with the directory, so no single watch would report it.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Args)]
 pub struct Share {
@@ -33,7 +33,7 @@ pub struct Share {
     /// The user of the guest to whom the files appear to belong; default: root
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
-    /// Mount it again after a lost connection, a restart or a migration, until the VM is deleted
+    /// Mount it again after a lost connection, a restart, a migration, or when the directory is replaced
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
@@ -65,11 +65,13 @@ impl Share {
         let mut _connection;
         let mut signals = catch_all_signals()?;
         loop {
-            mount.warning().into_iter().for_each(warn);
+            mount.warnings().into_iter().for_each(warn);
             print_ready(&format_args!("{name}:{path}"));
+            let replaced = self.until_replaced(&export, mount.inode);
             let failure = tokio::select! {
                 () = signals.recv() => return mount.end().await,
                 failure = mount.failure() => failure,
+                failure = replaced => failure,
             };
             if !self.keep {
                 return Err(failure);
@@ -82,42 +84,17 @@ impl Share {
             };
         }
     }
-}
 
-/// Also returns the mount's connection. Fails only if a later attempt could not succeed either.
-async fn remount(
-    connect: impl AsyncFn() -> Result<Client, Failure>,
-    vm: &str,
-    export: &Export,
-) -> Result<(Mount, Client), Failure> {
-    let mut backoff = REMOUNT_BACKOFF;
-    let mut last_reason = String::new();
-    loop {
-        tokio::time::sleep(backoff.next_delay()).await;
-        let failure = match connect().await {
-            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export)).await {
-                Ok(Some(mount)) => return Ok((mount, client)),
-                Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
-                Err(failure) => failure,
-            },
-            Err(failure) => failure,
-        };
-        if matches!(&failure, Failure::At { error, .. } if code_of(error) == Some(Code::Denied)) {
-            return Err(failure);
+    /// With `--keep`, resolves when another directory has the path, as after a clean build. Otherwise it only warns.
+    async fn until_replaced(&self, export: &Export, served: (u64, u64)) -> Failure {
+        while export.inode().unwrap_or(served) == served {
+            tokio::time::sleep(PATH_CHECK_INTERVAL).await;
         }
-        let reason = failure.to_string();
-        if reason != last_reason {
-            warn(format!("{reason}; trying again"));
-            last_reason = reason;
+        let message = format!("{} has been replaced", self.dir.display());
+        if self.keep {
+            return Failure::GuestAccess(message);
         }
+        warn(format!("{message}, and the guest still has the old directory; --keep would mount the new one"));
+        std::future::pending().await
     }
-}
-
-/// None if the VM is gone.
-async fn mount_when_ready(client: &Client, vm: &str, export: &Export) -> Result<Option<Mount>, Failure> {
-    if Object::read_if_exists(client, &format!("vms/{vm}")).await?.is_none() {
-        return Ok(None);
-    }
-    follow(client, vm, |status| status.get("state") == "running" && status.value("guest_ready") == true).await?;
-    Mount::start(client, vm, export, None).await.map(Some)
 }

@@ -6,10 +6,10 @@ use crate::guest_access::{code_of, dial};
 use blixard_client::failure::Failure;
 use blixard_ninep::client::Client;
 use blixard_share::protocol::Version;
-use blixard_share::server::{Event, Writer};
+use blixard_share::server::{CatchUp, Event, Neighbours};
 use blixard_text::Code;
 use blixard_util::task::{Task, TaskKind};
-use std::io::{self, PipeWriter, Write};
+use std::io::{self, PipeWriter};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,16 +22,23 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 const REASON_CHARS_MAX: usize = 500;
 
+const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
+    because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
+const SECOND_PATH: &str = "another share has some of these files at a second path in this VM; cp and mv cannot tell, \
+    and would destroy a file that they copy from one path to the other";
+
 /// Dropping it cuts the connection.
 pub(super) struct Mount {
     /// The number of its session.
     pub(super) session: String,
     pub(super) version: Version,
+    /// That of the directory which is served.
+    pub(super) inode: (u64, u64),
     control: PipeWriter,
     last_event: watch::Receiver<Option<Event>>,
     last_token: u8,
     relay: Task<Result<(), Failure>>,
-    writer: Option<Writer>,
+    neighbours: Neighbours,
 }
 
 impl Mount {
@@ -43,6 +50,7 @@ impl Mount {
         within: Option<&Mount>,
     ) -> Result<Mount, Failure> {
         let server = export.server()?;
+        let inode = server.inode();
         let (session, version) = dial(client, vm, export, within).await?;
         let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
         let (events, last_event) = watch::channel(None);
@@ -50,11 +58,12 @@ impl Mount {
         let mut mount = Mount {
             session: session.number.clone(),
             version,
+            inode,
             control,
             last_event,
             last_token: 0,
             relay: RELAY.spawn(serve(session, run)),
-            writer: if export.mount.is_read_only { None } else { Writer::register(&export.dir, version).ok() },
+            neighbours: Neighbours::announce(&export.dir, &export.mount, vm, version),
         };
         match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
             Some(Event::Mounted(Err(reason))) => {
@@ -66,17 +75,22 @@ impl Mount {
         }
     }
 
-    pub(super) fn warning(&self) -> Option<String> {
-        const TEXT: &str = "this directory has another writable share, and locks do not hold between the two, because a \
-            guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
-        self.writer.as_ref()?.is_at_risk.then(|| TEXT.to_owned())
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.neighbours.lacks_common_locks() {
+            warnings.push(NO_COMMON_LOCKS.to_owned());
+        }
+        if self.neighbours.has_second_path() {
+            warnings.push(SECOND_PATH.to_owned());
+        }
+        warnings
     }
 
-    /// Waits until each side has all changes that the other has made so far.
-    pub(super) async fn catch_up(&mut self) -> Result<(), Failure> {
+    /// Waits until each side has all changes that the other has made so far. See [`CatchUp::searches`].
+    pub(super) async fn catch_up(&mut self, searches: bool) -> Result<(), Failure> {
         self.last_token = self.last_token.wrapping_add(1);
         let token = self.last_token;
-        self.control.write_all(&[token]).map_err(|_| has_ended())?;
+        CatchUp { token, searches }.send(&self.control).map_err(|_| has_ended())?;
         match self.wait_for(|event| *event == Event::CaughtUp(token)).await? {
             Some(_) => Ok(()),
             None => Err(has_ended()),
@@ -138,9 +152,19 @@ async fn serve(
     let (near, far) = UnixStream::pair().map_err(Failure::Runtime)?;
     near.set_nonblocking(true).map_err(Failure::Runtime)?;
     let (input, output) = tokio::net::UnixStream::from_std(near).map_err(Failure::Runtime)?.into_split();
-    let served =
-        async { tokio::task::spawn_blocking(move || server(far)).await.map_err(has_failed)?.map_err(has_failed) };
-    tokio::try_join!(served, dial::relay(&session, input, output)).map(drop)
+    let mut thread = tokio::task::spawn_blocking(move || server(far));
+    let mut relay = Box::pin(dial::relay(&session, input, output));
+    tokio::select! {
+        served = &mut thread => {
+            served.map_err(has_failed)?.map_err(has_failed)?;
+            relay.await
+        }
+        relayed = &mut relay => {
+            // The server frees the guest's locks as it ends, which must happen before this process exits.
+            drop(relay);
+            relayed.and(thread.await.map_err(has_failed)?.map_err(has_failed))
+        }
+    }
 }
 
 fn has_ended() -> Failure {

@@ -1,0 +1,75 @@
+//! `blixard share --keep`.
+
+use super::export::Export;
+use super::mount::Mount;
+use crate::guest_access::code_of;
+use crate::guest_access::session::Session;
+use blixard_client::failure::{Failure, explained};
+use blixard_client::json::Object;
+use blixard_client::output::warn;
+use blixard_client::vm::follow;
+use blixard_ninep::client::Client;
+use blixard_text::Code;
+use blixard_util::backoff::Backoff;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const REMOUNT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Also returns the mount's connection. Fails only if a later attempt could not succeed either.
+pub(super) async fn remount(
+    connect: impl AsyncFn() -> Result<Client, Failure>,
+    vm: &str,
+    export: &Export,
+) -> Result<(Mount, Client), Failure> {
+    let mut backoff = REMOUNT_BACKOFF;
+    let mut last_reason = String::new();
+    loop {
+        sleep(backoff.next_delay()).await;
+        let failure = match connect().await {
+            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export)).await {
+                Ok(Some(mount)) => return Ok((mount, client)),
+                Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
+                Err(failure) => failure,
+            },
+            Err(failure) => failure,
+        };
+        if matches!(&failure, Failure::At { error, .. } if code_of(error) == Some(Code::Denied)) {
+            return Err(failure);
+        }
+        let reason = failure.to_string();
+        if reason != last_reason {
+            warn(format!("{reason}; trying again"));
+            last_reason = reason;
+        }
+    }
+}
+
+/// None if the VM is gone.
+async fn mount_when_ready(client: &Client, vm: &str, export: &Export) -> Result<Option<Mount>, Failure> {
+    if Object::read_if_exists(client, &format!("vms/{vm}")).await?.is_none() {
+        return Ok(None);
+    }
+    follow(client, vm, |status| status.get("state") == "running" && status.value("guest_ready") == true).await?;
+    let covers_files = !export.mount.is_read_only && has_files(client, vm, export).await.unwrap_or(false);
+    let mount = Mount::start(client, vm, export, None).await?;
+    if covers_files {
+        warn(format!(
+            "the share covers files on the guest's own disk, in {}; a service that has started before the share may \
+             have written them, and may still use them; they reappear when you interrupt this command",
+            export.mount.path.display()
+        ));
+    }
+    Ok(Some(mount))
+}
+
+/// After a lost share the mount point is empty and read-only, but a reboot ends that.
+async fn has_files(client: &Client, vm: &str, export: &Export) -> Result<bool, Failure> {
+    let path = export.mount.path.to_string_lossy();
+    let session = Session::start_script(client, vm, r#"ls -A "$1" 2>/dev/null | head -n 1"#, &[&path]).await?;
+    match timeout(LISTING_TIMEOUT, session.out.read()).await {
+        Ok(output) => Ok(!output?.is_empty()),
+        Err(_) => Ok(false),
+    }
+}
