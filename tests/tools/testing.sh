@@ -11,7 +11,8 @@ TEST_BINARIES=$TARGET/test-binaries.json
 # ./test all leaves these to ./soak slowest, to keep CI within an hour.
 SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::systemd::/)
     | test(a_busy_guest_migrates_ten_times) | test(forks_share_a_past) | test(the_commands_of_the_how_tos_work)
-    | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/))'
+    | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/)
+    | test(a_boot_gets_the_nodes_agent))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 

@@ -275,6 +275,16 @@ mod soak {
         }
 
         #[test]
+        fn postgresql_keeps_its_rows() {
+            assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
+            run(local, 2, "postgres");
+        }
+    }
+
+    mod shares {
+        use super::*;
+
+        #[test]
         fn git_gcc_and_sqlite_work_in_a_shared_directory() {
             run(local, 2, "cpu-tools");
         }
@@ -282,12 +292,6 @@ mod soak {
         #[test]
         fn sqlite_keeps_its_rows_while_shares_end() {
             run(local, 2, "cpu-sqlite");
-        }
-
-        #[test]
-        fn postgresql_keeps_its_rows() {
-            assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
-            run(local, 2, "postgres");
         }
     }
 
