@@ -7,8 +7,10 @@ use crate::protocol::{Attributes, Place};
 /// The length of an inotify queue, beyond which the kernel drops events too.
 const NAMES_MAX: usize = 16_384;
 
+pub(super) type Batch = BTreeMap<Place, Event>;
+
 #[derive(Default)]
-pub(super) struct Events(BTreeMap<Place, Event>);
+pub(super) struct Events(Batch);
 
 /// What has happened to one name, in the order of the fields.
 #[derive(Default)]
@@ -33,11 +35,8 @@ impl Events {
         self.0.is_empty()
     }
 
-    /// The old name of a renamed file comes before its new one.
-    pub(super) fn take(&mut self) -> Vec<(Place, Event)> {
-        let mut events = Vec::from_iter(std::mem::take(&mut self.0));
-        events.sort_by_key(|(_, event)| event.is_created);
-        events
+    pub(super) fn take(&mut self) -> Batch {
+        std::mem::take(&mut self.0)
     }
 
     pub(super) fn removed(&mut self, place: &Place, file: Removed) {

@@ -64,6 +64,9 @@ impl Filesystem for Frontend {
     }
 
     fn getattr(&self, caller: &Caller, id: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(entry) = self.names.staging.former_directory(caller.pid(), id.0) {
+            return self.replies.attributes(caller.request_id(), &entry);
+        }
         if let Some(local) = self.names.local_on(id.0) {
             return local.redirect(reply);
         }
@@ -164,7 +167,7 @@ impl Filesystem for Frontend {
 
     fn rename(
         &self,
-        _: &Caller,
+        caller: &Caller,
         dir: INodeNo,
         name: &OsStr,
         new_dir: INodeNo,
@@ -173,6 +176,9 @@ impl Filesystem for Frontend {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        if self.own_mount.is_caller(caller.pid()) {
+            return reply_empty(self.names.staging.confirm(), reply);
+        }
         self.names.rename(place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
     }
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use fuser::Errno;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::events::Event;
+use super::events::Batch;
 use super::prefetch::Prefetcher;
 use super::replica::{Invalidation, Replica};
-use crate::protocol::{self, Attributes, FileId, Message, Place, Reply, Request, Version};
+use crate::protocol::{self, Attributes, FileId, Message, Reply, Request, Version};
 
 /// The share ends if a request is pending and nothing arrives for this long, or at most twice that.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -173,7 +173,7 @@ impl Link {
     }
 
     /// Returns changes that programs can see already. None at the end.
-    pub(super) fn next_events(&self) -> Option<Vec<(Place, Event)>> {
+    pub(super) fn next_events(&self) -> Option<Batch> {
         let mut state = self.state();
         self.on_event.wait_while(&mut state, |state| state.replica.events.is_empty() && state.phase != Phase::Ended);
         let events = state.replica.events.take();

@@ -14,6 +14,7 @@ mod prefetch;
 mod replay;
 mod replica;
 mod replies;
+mod staging;
 mod system_call;
 
 use std::ffi::CString;
@@ -44,6 +45,7 @@ use pins::Pins;
 use replay::Replay;
 use replica::Invalidation;
 use replies::Replies;
+use staging::Staging;
 
 static THREAD: TaskKind = TaskKind::new("share");
 
@@ -131,13 +133,13 @@ impl Share {
         self.end_after(serve_locks)?;
         let (pins, expire_pins) = Pins::new(files.clone());
         self.end_after(expire_pins)?;
-        let replay = Arc::new(Replay::new(files.clone(), own_mount.clone()));
+        let staging = Arc::new(Staging::new(files.clone()));
         let replies = Arc::new(Replies { device: device.try_clone()?, owner });
         let names = Names {
             files: files.clone(),
             replies: replies.clone(),
             own_mount: own_mount.clone(),
-            replay: replay.clone(),
+            staging: staging.clone(),
             pins,
             local,
             listings: Mutex::default(),
@@ -151,8 +153,9 @@ impl Share {
         kernel.get_or_init(|| session.notifier());
         let notifier = session.notifier();
         self.spawn(move |link| invalidate(link, &notifier))?;
-        let notifier = session.notifier();
-        self.end_after(move || replay.run(&notifier))?;
+        let replay =
+            Replay { files: files.clone(), mount: self.own_mount.clone(), staging, kernel: session.notifier() };
+        self.end_after(move || replay.run())?;
         self.end_after(move || drop(session.run()))?;
         Ok(files)
     }

@@ -11,15 +11,15 @@ use super::files::Files;
 use super::local::LocalDirectory;
 use super::own_mount::OwnMount;
 use super::pins::Pins;
-use super::replay::{Before, Replay};
 use super::replies::{Body, Entry, Replies};
+use super::staging::{Before, Staging};
 use crate::protocol::{FileId, Handle, NewFile, Place, Request, Version};
 
 pub(super) struct Names {
     pub(super) files: Arc<Files>,
     pub(super) replies: Arc<Replies>,
     pub(super) own_mount: Arc<OwnMount>,
-    pub(super) replay: Arc<Replay>,
+    pub(super) staging: Arc<Staging>,
     pub(super) pins: Pins,
     pub(super) local: Vec<Arc<LocalDirectory>>,
     /// The names that each open directory had at its first read. Offsets refer to them.
@@ -41,11 +41,9 @@ impl Names {
 
     pub(super) fn look_up(&self, caller: &Caller, place: &Place, reply: ReplyEntry) {
         let request = caller.request_id();
-        match self.replay.look_up(caller.pid()) {
+        match self.staging.look_up(caller.pid(), place) {
             Some(Before::Nothing) => return reply.error(Errno::ENOENT),
-            Some(Before::File(attributes, generation)) => {
-                return self.replies.entry(request, &Entry { attributes, generation, is_cacheable: false });
-            }
+            Some(Before::File(entry)) => return self.replies.entry(request, &entry),
             None => {}
         }
         if let Some(local) = self.local_at(place) {
@@ -88,7 +86,7 @@ impl Names {
 
     pub(super) fn remove(&self, caller: &Caller, place: &Place, is_directory: bool) -> Result<(), Errno> {
         if self.own_mount.is_caller(caller.pid()) {
-            return if self.replay.may_remove() { Ok(()) } else { Err(Errno::ENOENT) };
+            return self.staging.confirm();
         }
         if let Some(local) = self.local_at(place) {
             local.remove()?;

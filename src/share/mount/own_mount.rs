@@ -48,14 +48,22 @@ impl OwnMount {
         self.callers.lock().contains(&thread)
     }
 
-    /// Makes calls on a name in its directory.
-    pub(super) fn call(&self, place: &Place, calls: impl FnOnce(&OwnedFd) -> Result<(), Errno>) -> io::Result<()> {
-        let path = self.link.state().replica.path(place).ok_or(Errno::STALE)?;
+    /// Makes calls on these names in their directories.
+    pub(super) fn call<const N: usize>(
+        &self,
+        places: [&Place; N],
+        calls: impl FnOnce([OwnedFd; N]) -> Result<(), Errno>,
+    ) -> io::Result<()> {
         let root = self.root.read();
-        let dir = open_below(root.as_ref().ok_or(Errno::NOTCONN)?, path.parent().ok_or(Errno::INVAL)?)?;
+        let mut dirs = Vec::new();
+        for place in places {
+            let path = self.link.state().replica.path(place).ok_or(Errno::STALE)?;
+            dirs.push(open_below(root.as_ref().ok_or(Errno::NOTCONN)?, path.parent().ok_or(Errno::INVAL)?)?);
+        }
+        let dirs = dirs.try_into().map_err(|_| Errno::INVAL)?;
         let thread = current_thread();
         self.callers.lock().push(thread);
-        let outcome = calls(&dir);
+        let outcome = calls(dirs);
         self.callers.lock().retain(|caller| *caller != thread);
         Ok(outcome?)
     }
@@ -64,7 +72,7 @@ impl OwnMount {
     pub(super) fn write_back(&self, id: FileId) {
         let name = self.link.state().replica.get(id).ok().and_then(|inode| inode.names.last().cloned());
         if let Some(place) = name {
-            let _deleted = self.call(&place, |dir| open_and_close(dir, &place.name, OFlags::RDONLY));
+            let _deleted = self.call([&place], |[dir]| open_and_close(&dir, &place.name, OFlags::RDONLY));
         }
     }
 }

@@ -3,8 +3,9 @@
 //! The file could be gone between a lookup and its open, and the kernel repeats the pair only once. So the server opens
 //! whatever has the name, and keeps that file for a moment. The kernel does not cache such a name.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use fuser::Errno;
@@ -13,26 +14,25 @@ use super::files::Files;
 use crate::protocol::{FileId, Handle, Place, Reply, Request};
 
 const PIN_DURATION: Duration = Duration::from_secs(2);
-/// They count as open files of the share.
+/// Pins count as open files of the share. Beyond this, the oldest ends early.
 const PINS_MAX: usize = 256;
+
+struct Pin {
+    since: Instant,
+    file: FileId,
+    handle: Handle,
+}
 
 pub(super) struct Pins {
     files: Arc<Files>,
-    queue: SyncSender<(Instant, FileId, Handle)>,
+    queue: SyncSender<Pin>,
 }
 
 impl Pins {
     /// Also returns the work of a thread, which closes the files again.
     pub(super) fn new(files: Arc<Files>) -> (Pins, impl FnOnce()) {
         let (queue, pinned) = sync_channel(PINS_MAX);
-        let pins = Pins { files: files.clone(), queue };
-        let expire = move || {
-            for (since, id, handle) in pinned {
-                std::thread::sleep(PIN_DURATION.saturating_sub(since.elapsed()));
-                files.close(id, handle);
-            }
-        };
-        (pins, expire)
+        (Pins { files: files.clone(), queue }, move || expire(&files, &pinned))
     }
 
     /// Returns a file that the name has during this call. The replica shows `known` there.
@@ -48,9 +48,25 @@ impl Pins {
         };
         let id = attributes.id;
         self.files.link.state().replica.add_pin(attributes, handle);
-        if self.queue.try_send((Instant::now(), id, handle)).is_err() {
-            self.files.close(id, handle);
-        }
+        self.queue.send(Pin { since: Instant::now(), file: id, handle }).map_err(|_| Errno::ENOTCONN)?;
         Ok(id)
+    }
+}
+
+fn expire(files: &Files, queue: &Receiver<Pin>) {
+    let mut pins = VecDeque::<Pin>::new();
+    loop {
+        let until_expiry = pins.front().map_or(Duration::MAX, |pin| PIN_DURATION.saturating_sub(pin.since.elapsed()));
+        let is_oldest_due = match queue.recv_timeout(until_expiry) {
+            Ok(pin) => {
+                pins.push_back(pin);
+                pins.len() > PINS_MAX
+            }
+            Err(RecvTimeoutError::Timeout) => true,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        if is_oldest_due && let Some(oldest) = pins.pop_front() {
+            files.close(oldest.file, oldest.handle);
+        }
     }
 }

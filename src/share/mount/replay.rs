@@ -1,18 +1,20 @@
 //! inotify events for the changes of others. FUSE cannot send any, so a thread repeats each change on the mount.
 //!
-//! The replica already shows the change. For the call to succeed, that thread's lookup gets the state before it.
+//! A call may fail because the name has changed again. A later event then describes that.
 
+use std::ffi::OsString;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use fuser::{INodeNo, Notifier};
-use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use rustix::io::Errno;
 
-use super::events::{Event, Removed};
+use super::events::{Batch, Event, Removed};
 use super::files::Files;
-use super::own_mount::{OwnMount, current_thread, open_and_close};
+use super::own_mount::{OwnMount, open_and_close, open_below};
+use super::replies::Entry;
+use super::staging::{Before, Staging};
 use crate::protocol::{Attributes, FileId, Place, ROOT};
 
 /// The server's ids are below this.
@@ -21,64 +23,87 @@ const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
 const UNCHANGED: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
 
 pub(super) struct Replay {
-    files: Arc<Files>,
-    mount: Arc<OwnMount>,
-    step: Mutex<Option<Step>>,
-}
-
-/// The creation or removal that is being repeated.
-struct Step {
-    thread: u32,
-    before: Before,
-    was_looked_up: bool,
-}
-
-/// What a name led to before its change.
-#[derive(Clone)]
-pub(super) enum Before {
-    Nothing,
-    /// The file's attributes, and the generation of its node.
-    File(Attributes, u64),
+    pub(super) files: Arc<Files>,
+    pub(super) mount: Arc<OwnMount>,
+    pub(super) staging: Arc<Staging>,
+    pub(super) kernel: Notifier,
 }
 
 impl Replay {
-    pub(super) fn new(files: Arc<Files>, mount: Arc<OwnMount>) -> Replay {
-        Replay { files, mount, step: Mutex::default() }
-    }
-
-    /// The answer to a lookup, if that is part of a replay.
-    pub(super) fn look_up(&self, thread: u32) -> Option<Before> {
-        let mut step = self.step.lock();
-        let step = step.as_mut().filter(|step| step.thread == thread)?;
-        step.was_looked_up = true;
-        Some(step.before.clone())
-    }
-
-    /// Without a lookup, the kernel would take the name's present file for deleted.
-    pub(super) fn may_remove(&self) -> bool {
-        self.step.lock().as_ref().is_some_and(|step| step.was_looked_up)
-    }
-
-    pub(super) fn run(&self, kernel: &Notifier) {
-        while let Some(events) = self.files.link.next_events() {
-            for (place, event) in events {
-                // A later event describes whatever has got in the way.
-                let _outdated = self.mount.call(&place, |dir| self.repeat(kernel, dir, &place, event));
+    pub(super) fn run(&self) {
+        // The removals in directories that had gone by their turn. The next batch removes those directories.
+        let mut postponed = Batch::new();
+        while let Some(mut batch) = self.files.link.next_events() {
+            let places = Vec::from_iter(batch.keys().cloned());
+            for (place, event) in std::mem::take(&mut postponed) {
+                batch.entry(place).or_insert(event);
+            }
+            for place in &places {
+                if self.repeat_rename(place, &mut batch).is_none() && has_removal(&batch, place) {
+                    let _outdated = self.mount.call([place], |[dir]| self.repeat_removal(&dir, place, &mut batch));
+                }
+            }
+            for place in places {
+                let Some(event) = batch.remove(&place) else { continue };
+                let _outdated = self.mount.call([&place], |[dir]| self.repeat_changes(&dir, &place, &event));
+                if event.removed.is_some() {
+                    postponed.insert(place, event);
+                }
             }
         }
     }
 
-    fn repeat(&self, kernel: &Notifier, dir: &OwnedFd, place: &Place, event: Event) -> Result<(), Errno> {
-        let name = &place.name;
-        if let Some(removed) = event.removed {
-            let (file, generation) = self.file_to_remove(removed)?;
-            let flags = if file.kind().is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-            self.with_name_as(Before::File(file, generation), kernel, place, || rustix::fs::unlinkat(dir, name, flags));
+    /// None unless the name's file has moved to a name that was free.
+    fn repeat_rename(&self, from: &Place, batch: &mut Batch) -> Option<()> {
+        let Some(Removed::Known(last_seen, _)) = &batch.get(from)?.removed else { return None };
+        let inode = self.files.inode(last_seen.id).ok()?;
+        let to = inode.names.last()?.clone();
+        let is_new_name = batch.get(&to).is_some_and(|event| event.is_created && event.removed.is_none());
+        // A writer could change the size before the kernel gets these attributes.
+        if !is_new_name || inode.has_writers() {
+            return None;
         }
+        let names =
+            [(from, Before::File(uncached(inode.attributes.clone(), inode.generation))), (&to, Before::Nothing)];
+        drop(inode);
+        let renamed = self.mount.call([from, &to], |[old, new]| {
+            self.staged(&names, || rustix::fs::renameat(old, &from.name, new, &to.name))
+        });
+        renamed.ok()?;
+        batch.get_mut(from)?.removed = None;
+        batch.get_mut(&to)?.is_created = false;
+        Some(())
+    }
+
+    /// Takes the removal out of the batch if it succeeds, with those inside a directory.
+    fn repeat_removal(&self, dir: &OwnedFd, place: &Place, batch: &mut Batch) -> Result<(), Errno> {
+        let Some(removed) = batch.get_mut(place).and_then(|event| event.removed.take()) else { return Ok(()) };
+        let file = self.file_to_remove(removed.clone())?;
+        let is_directory = file.attributes.kind().is_dir();
+        let names = [(place, Before::File(file.clone()))];
+        if is_directory && let Ok(inside) = self.staged(&names, || open_below(dir, place.name.as_ref())) {
+            self.staging.within(&file, || {
+                for child in places_in(batch, file.attributes.id) {
+                    let _outdated = self.repeat_removal(&inside, &child, batch);
+                }
+            });
+        }
+        let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        let outcome = self.staged(&names, || rustix::fs::unlinkat(dir, &place.name, flags));
+        if outcome.is_err()
+            && let Some(event) = batch.get_mut(place)
+        {
+            event.removed = Some(removed);
+        }
+        outcome
+    }
+
+    fn repeat_changes(&self, dir: &OwnedFd, place: &Place, event: &Event) -> Result<(), Errno> {
+        let name = &place.name;
         let id = self.files.link.state().replica.find(place).ok_or(Errno::NOENT)?;
         let kind = self.files.inode(id).map_err(|_| Errno::NOENT)?.attributes.kind();
         if event.is_created {
-            self.with_name_as(Before::Nothing, kernel, place, || match kind {
+            let _outdated = self.staged(&[(place, Before::Nothing)], || match kind {
                 FileType::Directory => rustix::fs::mkdirat(dir, name, Mode::empty()),
                 FileType::Symlink => rustix::fs::symlinkat(".", dir, name),
                 _ => rustix::fs::mknodat(dir, name, kind, Mode::empty(), 0),
@@ -99,35 +124,44 @@ impl Replay {
         Ok(())
     }
 
-    fn with_name_as(&self, before: Before, kernel: &Notifier, place: &Place, call: impl FnOnce() -> Result<(), Errno>) {
-        *self.step.lock() = Some(Step { thread: current_thread(), before, was_looked_up: false });
-        let _not_cached = kernel.inval_entry(INodeNo(place.dir), &place.name);
-        let _changed_again = call();
-        *self.step.lock() = None;
+    fn staged<T>(&self, names: &[(&Place, Before)], call: impl FnOnce() -> T) -> T {
+        self.staging.with_names(names, || {
+            for (place, _) in names {
+                let _not_cached = self.kernel.inval_entry(INodeNo(place.dir), &place.name);
+            }
+            call()
+        })
     }
 
     /// The file itself if it is gone, so that its own watchers learn of that. Otherwise a stand-in.
-    fn file_to_remove(&self, removed: Removed) -> Result<(Attributes, u64), Errno> {
+    fn file_to_remove(&self, removed: Removed) -> Result<Entry, Errno> {
         let replica = &mut self.files.link.state().replica;
-        let kind = match &removed {
-            Removed::Known(last_seen, _) => last_seen.kind(),
-            Removed::Unknown => FileType::RegularFile,
-        };
-        // A directory may only have moved, and the kernel creates nothing in one that it has removed.
-        if let Removed::Known(last_seen, generation) = removed
-            && !kind.is_dir()
-        {
+        let mut kind = FileType::RegularFile;
+        if let Removed::Known(last_seen, generation) = removed {
+            kind = last_seen.kind();
             let Ok(inode) = replica.get(last_seen.id) else {
-                return Ok((Attributes { links: 1, ..last_seen }, generation));
+                return Ok(uncached(Attributes { links: 1, ..last_seen }, generation));
             };
-            // A writer could change the size before the kernel gets these attributes.
             let has_only_readers = inode.names.is_empty() && !inode.has_writers();
             if has_only_readers {
-                return Ok((Attributes { links: 1, ..inode.attributes.clone() }, inode.generation));
+                return Ok(uncached(Attributes { links: 1, ..inode.attributes.clone() }, inode.generation));
             }
         }
         let id = FIRST_STAND_IN + replica.new_generation();
         let any = replica.get(ROOT).map_err(|_| Errno::STALE)?.attributes.clone();
-        Ok((Attributes { id, mode: kind.as_raw_mode(), links: 1, ..any }, 0))
+        Ok(uncached(Attributes { id, mode: kind.as_raw_mode(), links: 1, ..any }, 0))
     }
+}
+
+fn uncached(attributes: Attributes, generation: u64) -> Entry {
+    Entry { attributes, generation, is_cacheable: false }
+}
+
+fn has_removal(batch: &Batch, place: &Place) -> bool {
+    batch.get(place).is_some_and(|event| event.removed.is_some())
+}
+
+fn places_in(batch: &Batch, dir: FileId) -> Vec<Place> {
+    let from_first = batch.range(Place { dir, name: OsString::new() }..).map(|(place, _)| place);
+    from_first.take_while(|place| place.dir == dir).cloned().collect()
 }

@@ -187,7 +187,7 @@ impl Replica {
         self.remove_unlinked();
     }
 
-    /// Adds an entry that was there before the guest asked.
+    /// Adds an entry that was there before the guest asked for it.
     pub(super) fn discover(&mut self, place: Place, attributes: Attributes) {
         let is_new_to_kernel = self.find(&place).is_none() && !self.inodes.contains_key(&attributes.id);
         self.set_entry(place, Some(attributes), if is_new_to_kernel { Cause::Guest } else { Cause::Host });
@@ -319,7 +319,13 @@ impl Replica {
                 && let Some(inode) = self.inodes.remove(&id)
             {
                 for (name, child) in inode.entries.into_iter().flatten() {
-                    self.unlink(child, &Place { dir: id, name }, Cause::Host);
+                    let place = Place { dir: id, name };
+                    if inode.is_known
+                        && let Some(file) = self.inodes.get(&child)
+                    {
+                        self.events.removed(&place, Removed::Known(file.attributes.clone(), file.generation));
+                    }
+                    self.unlink(child, &place, Cause::Host);
                 }
             }
         }

@@ -7,6 +7,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FsWord;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
@@ -16,6 +17,8 @@ use crate::protocol::{Cause, FileId, Place};
 
 /// The kernel's default for the length of the queue. A flood of events must not starve the guest's requests.
 const EVENTS_MAX: usize = 16_384;
+/// A rename has two events, unless its file leaves the share. Sent apart, they would look like a deletion.
+const RENAME_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 const CEPH: FsWord = 0x00c3_6400;
 const SMB2: FsWord = 0xfe53_4d42;
 /// They have no events for the changes of other machines.
@@ -61,17 +64,24 @@ impl Watches {
         rustix::fs::fstatfs(dir).is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
     }
 
-    /// Does not wait.
+    /// Waits only for the second half of a rename.
     pub(super) fn take_events(&mut self) -> Events {
         let mut events = Events::default();
         let Some(inotify) = &self.inotify else { return events };
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];
         let mut reader = inotify::Reader::new(inotify, &mut buffer);
+        let mut is_renaming = false;
+        let mut has_waited = false;
         for count in 0.. {
             if count >= EVENTS_MAX && reader.is_buffer_empty() {
                 break;
             }
+            if is_renaming && reader.is_buffer_empty() && !has_waited {
+                has_waited = true;
+                let _interrupted = poll(&mut [PollFd::new(inotify, PollFlags::IN)], Some(&RENAME_WAIT));
+            }
             let Ok(event) = reader.next() else { break };
+            is_renaming = event.events().contains(ReadFlags::MOVED_FROM);
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
                 events.overflowed = self.directories.values().copied().collect();
             } else if event.events().contains(ReadFlags::IGNORED) {

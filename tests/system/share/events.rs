@@ -33,19 +33,23 @@ fn a_watcher_learns_of_each_change_and_the_files_stay_untouched() {
     for is_read_only in [false, true] {
         let mut setup = Setup::new();
         setup.options.mount.is_read_only = is_read_only;
-        shell(&setup.host(), "mkdir src; touch src/a src/b src/c src/d src/e");
+        shell(&setup.host(), "mkdir -p src t/u v/w; touch t/u/1 t/u/2 v/w/1 src/a src/b src/c src/d src/e");
         let share = setup.mount("guest");
         for (watched, change, name, expected) in [
             ("src", "echo x >>src/a", "a", written),
             ("src/b", "echo x >>src/b", "", written),
             (".", "echo x >new", "new", written | ReadFlags::CREATE),
-            ("src", "sed -i 1d src/c", "c", written | ReadFlags::CREATE),
+            ("src", "sed -i 1d src/c", "c", written),
             ("src/d", "sed -i 1d src/d", "", ReadFlags::DELETE_SELF),
             ("src", "chmod +x src/e", "e", ReadFlags::ATTRIB),
             ("src", "rm src/e", "e", ReadFlags::DELETE),
             (".", "ln -s new link", "link", ReadFlags::CREATE),
             (".", "mkdir unread", "unread", ReadFlags::CREATE | ReadFlags::ISDIR),
-            (".", "mv src lib", "src", ReadFlags::DELETE | ReadFlags::ISDIR),
+            ("t/u", "rm -r t", "2", ReadFlags::DELETE),
+            ("v/w/1", "rm -r v/w; mkdir v/w; touch v/w/1", "", ReadFlags::DELETE_SELF),
+            ("v/w", "mv v ..", "", ReadFlags::DELETE_SELF),
+            ("src/b", "mv src/b moved", "", ReadFlags::MOVE_SELF),
+            (".", "mv src lib", "src", ReadFlags::MOVED_FROM | ReadFlags::ISDIR),
             ("unread", "touch unread/file", "file", ReadFlags::CREATE),
         ] {
             let watcher = watch(&share.guest.join(watched));

@@ -81,7 +81,7 @@ fn address(user: &str, vm: &Object, exports: &[Export]) -> io::Result<String> {
     }
     // The time of its creation tells a VM from one with the same number in another cluster.
     let key = (rustix::process::geteuid().as_raw(), user, vm.id(), vm.get("created"), exports, inodes);
-    Ok(format!("\0blixard-share-1-{}", blixard_text::hex(&Sha256::digest(serde_json::to_vec(&key)?))))
+    Ok(format!("\0blixard-share-1-{}", blixard_text::hex(Sha256::digest(serde_json::to_vec(&key)?))))
 }
 
 async fn find_or_start_holder(program: &[String], order: &Order) -> io::Result<Connection> {

@@ -77,7 +77,7 @@ impl Share {
                 return Err(failure);
             }
             drop(mount);
-            warn(format!("{failure}; the directory will be mounted again"));
+            warn(format!("{failure}; mounting the directory again; restart the guest's programs that had it open"));
             (mount, _connection) = tokio::select! {
                 () = signals.recv() => return Ok(()),
                 remounted = remount(&connect, &vm, &export) => remounted?,
