@@ -2,7 +2,7 @@
 //!
 //! Build tools remove and recreate such a directory, but Linux refuses to remove a mount point before it asks the file
 //! system. Only the lookup comes earlier. So these names are never cached, and the lookup of a process that is removing
-//! the empty directory fails once. That makes the kernel detach the mount and look again. A mkdir mounts it anew.
+//! the empty directory fails once. That makes the kernel detach the mount and look again. A mkdir mounts it again.
 //!
 //! That can happen only after the mkdir has returned. A process that reaches the bare mount point meanwhile needs its
 //! attributes. It gets ESTALE once the mount is there, which makes the kernel resolve the path again.

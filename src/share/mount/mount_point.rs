@@ -107,7 +107,7 @@ fn invent(dir: &Path) -> io::Result<()> {
     created
 }
 
-/// A directory becomes the guest's own when somebody puts anything into it.
+/// A directory becomes the guest's own when a program puts anything into it.
 fn is_invented(dir: &Path) -> bool {
     if mode(dir) != Some(INVENTED) {
         return false;

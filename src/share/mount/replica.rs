@@ -36,7 +36,7 @@ pub(super) struct Inode {
     pub(super) needs_stat: bool,
     /// The number of the last request that wrote to it.
     pub(super) last_write: u64,
-    /// When somebody else put it in the place of another file.
+    /// When another user put it in the place of another file.
     replaced_another: Option<Instant>,
 }
 
@@ -215,11 +215,11 @@ impl Replica {
         open
     }
 
-    /// Records that somebody else is about to give this name to another file, or to none.
+    /// Records that another user is about to give this name to another file, or to none.
     fn record_event(&mut self, place: &Place, new: Option<&Attributes>) {
         let Some(dir) = self.inodes.get(&place.dir) else { return };
         if !dir.is_known || place.name.is_empty() {
-            // Nobody can be watching it, or the change is one of the directory itself.
+            // No program can be watching it, or the change is one of the directory itself.
             return;
         }
         let old = self.find(place).and_then(|id| self.inodes.get(&id));

@@ -137,8 +137,8 @@ async fn dial(
     }
     if within.is_some() || export.mount.local.iter().any(|path| path.is_absolute()) {
         return Err(Failure::GuestAccess(format!(
-            "the agent in VM {vm} is too old for a git directory or a --local outside the shared directory; restart the \
-             VM on an upgraded node"
+            "the agent in VM {vm} is too old for a git directory or a --local outside the shared directory; restart \
+             the VM on an upgraded node"
         )));
     }
     Ok((Session::dial(client, vm, "share=1").await?, Version::One))

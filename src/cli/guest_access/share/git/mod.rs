@@ -36,8 +36,8 @@ mod testing {
         let dir = tempfile::tempdir().unwrap();
         let script = format!(
             "git config --global user.name a; git config --global user.email a@example.org
-            git init -q {init_options} main; cd main; mkdir src; touch dev.key src/a src/ab; git add .; git commit -qm one
-            {script}"
+            git init -q {init_options} main; cd main; mkdir src; touch dev.key src/a src/ab
+            git add .; git commit -qm one; {script}"
         );
         let output = Command::new("sh")
             .args(["-ec", &script])
