@@ -21,7 +21,7 @@ SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe syste
     docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb python3-pip pebble"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler
-    git openssh-sftp-server socat sshfs time vde2 curl nginx-light openssl squid wrk caddy"
+    git openssh-sftp-server socat sshfs vde2 curl nginx-light openssl squid wrk caddy"
 
 SUPPORTED_SYSTEMS="Debian 12 and 13, on x86-64"
 
