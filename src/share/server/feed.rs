@@ -199,6 +199,10 @@ impl Feed {
         let since = std::mem::replace(&mut self.last_search, clock_gettime(ClockId::RealtimeCoarse).tv_sec);
         let mut changed = Vec::new();
         for dir in self.scope.known_directories() {
+            if !self.watch(dir).unwrap_or(false) {
+                // A scan covers it if it is listed. Otherwise the guest would get entries that nothing updates.
+                continue;
+            }
             let Ok(entries) = self.scope.directory(dir).and_then(|dir| path_of(&dir.file).read_dir()) else { continue };
             for entry in entries.flatten() {
                 let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());

@@ -22,6 +22,8 @@ use std::time::Duration;
 
 /// Any parent may be replaced along with the directory, so no single watch would report it.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const NOT_UNMOUNTED: &str =
+    "the share was lost, so its mount point may stay empty and read-only; 'umount' in the guest frees it";
 
 #[derive(Debug, Clone, Args)]
 pub struct Share {
@@ -79,7 +81,7 @@ impl Share {
             drop(mount);
             warn(format!("{failure}; mounting the directory again; restart the guest's programs that had it open"));
             (mount, _connection) = tokio::select! {
-                () = signals.recv() => return Ok(()),
+                () = signals.recv() => return Err(Failure::GuestAccess(NOT_UNMOUNTED.to_owned())),
                 remounted = remount(&connect, &vm, &export) => remounted?,
             };
         }
