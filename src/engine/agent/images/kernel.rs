@@ -107,9 +107,9 @@ impl KernelImages {
         Ok(boot)
     }
 
-    /// Updates the initrd of `tiny` and its warning before a guest needs them.
+    /// Ends the warning about `tiny` once its cause is gone. A node that never boots the image does not read it.
     pub(crate) async fn check_tiny(&self) {
-        if self.read(CONTAINER_KERNEL).await.is_err() {
+        if self.tiny.warning().is_some() && self.read(CONTAINER_KERNEL).await.is_err() {
             // The image is gone, or the scan reports its fault.
             self.tiny.clear_warning();
         }
