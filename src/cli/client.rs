@@ -6,12 +6,17 @@ use blixard_client::failure::{Failure, at, explained};
 use blixard_client::text::cat;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
 use clap::{Args, Subcommand};
-use std::io::{self, Write};
-use std::path::PathBuf;
+use rustix::fs::{MemfdFlags, Mode};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// The exit status after a closed pipe, as the shell reports it for SIGPIPE.
 const EXIT_PIPE_CLOSED: u8 = 128 + 13;
+const DESCRIPTOR_PATHS: [&str; 3] = ["/dev/fd", "/dev/stdin", "/proc/self/fd"];
+const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 
 /// Options for connecting to a node.
 #[derive(Debug, Clone, Args)]
@@ -61,6 +66,16 @@ impl ConnectArgs {
         Ok(all)
     }
 
+    /// An identity such as `/dev/fd/3` or `<(pass show blixard)` gets a path that other processes and later
+    /// connections can read, for as long as the returned file is open.
+    fn keep_identity_readable(&mut self) -> Result<Option<File>, Failure> {
+        let is_descriptor = |path: &&mut PathBuf| DESCRIPTOR_PATHS.iter().any(|dir| path.starts_with(dir));
+        let Some(path) = self.identity.as_mut().filter(is_descriptor) else { return Ok(None) };
+        let file = open_rereadable(path).map_err(|error| Failure::LocalFile { path: path.clone(), error })?;
+        *path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
+        Ok(Some(file))
+    }
+
     /// The files and directories that hold the user's identities, for any cluster.
     fn identity_files(&self) -> Vec<PathBuf> {
         context::identity_files().into_iter().chain(self.identity.clone()).collect()
@@ -80,6 +95,18 @@ impl ConnectArgs {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
         nodes.connect(&ClientOptions { large_messages, ..options }).await.map_err(|error| Failure::Connect { error })
     }
+}
+
+/// Opens a regular file, and copies anything else into memory.
+fn open_rereadable(path: &Path) -> io::Result<File> {
+    let file = File::open(path)?;
+    if file.metadata()?.is_file() {
+        return Ok(file);
+    }
+    let mut copy = File::from(rustix::fs::memfd_create("identity", MemfdFlags::CLOEXEC)?);
+    rustix::fs::fchmod(&copy, Mode::RUSR)?;
+    io::copy(&mut file.take(IDENTITY_BYTES_MAX), &mut copy)?;
+    Ok(copy)
 }
 
 /// Runs a command on a single-threaded runtime.
@@ -269,10 +296,12 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         ClientCommand::Run(run) => run.sends_input(),
         _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),
     };
-    let at = &match verb {
+    let at = &mut match verb {
         ClientCommand::Ssh(ssh) => at.with(&ssh.parse()?.own)?,
         _ => at.clone(),
     };
+    let connects_again = matches!(verb, ClientCommand::Cpu(_) | ClientCommand::Share(_));
+    let _identity = if connects_again { at.keep_identity_readable()? } else { None };
     let client = at.connect(large_messages).await?;
     explained(&client, dispatch(at, &client, verb)).await
 }
