@@ -7,19 +7,17 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use rustix::fs::{FlockOperation, MemfdFlags, OFlags};
+use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
+use super::claim::Claim;
 use super::descriptor::{descriptor_limit, path_of, with_owner_access};
 use crate::protocol::{FileId, Handle, LockMode, LockOwner, Range, is_shared_memory};
 
 const DESCRIPTORS_MAX: usize = 4_096;
-/// The start of a valid lock file of LMDB.
-const LMDB_MAGIC: [u8; 4] = 0xbeef_c0de_u32.to_le_bytes();
 
 pub(super) struct Locks {
     is_read_only: bool,
@@ -46,21 +44,13 @@ struct Owner {
     handles: BTreeSet<Handle>,
 }
 
-/// The sole use of a file that serves as shared memory, which two page caches cannot keep coherent.
-struct Claim {
-    /// Has an exclusive lock on the whole file.
-    description: File,
-    /// An empty file on which the guest's own processes take their locks instead.
-    lock_table: File,
-}
-
 impl Locks {
     pub(super) fn new(is_read_only: bool) -> Locks {
         Locks { is_read_only, files: HashMap::new() }
     }
 
-    pub(super) fn is_claimed(&self, id: FileId) -> bool {
-        self.files.get(&id).is_some_and(|locked| locked.claim.is_some())
+    pub(super) fn claim(&mut self, id: FileId) -> Option<&mut Claim> {
+        self.files.get_mut(&id)?.claim.as_mut()
     }
 
     /// Fails with EAGAIN if another owner's lock is in the way.
@@ -74,7 +64,7 @@ impl Locks {
         let locked = match self.files.entry(open.id) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
-                let claim = if needs_claim(&open.file)? { Some(Claim::take(&open.file)?) } else { None };
+                let claim = claim_if_needed(&open.file, self.is_read_only)?;
                 place.insert(LockedFile { owners: HashMap::new(), handles: BTreeSet::new(), claim })
             }
         };
@@ -131,6 +121,11 @@ impl Locks {
                     !owner.handles.is_empty()
                 });
             }
+            if locked.handles.is_empty()
+                && let Some(claim) = locked.claim.take()
+            {
+                claim.end();
+            }
             !locked.handles.is_empty()
         });
     }
@@ -152,32 +147,6 @@ impl Locks {
     }
 }
 
-impl Drop for Locks {
-    fn drop(&mut self) {
-        if !self.is_read_only {
-            self.files.values().filter_map(|locked| locked.claim.as_ref()).for_each(Claim::abandon);
-        }
-    }
-}
-
-impl Claim {
-    /// The file lacks the guest's last changes. SQLite rebuilds it anyway, but an LMDB that has waited for its lock
-    /// would trust it and overwrite the last commit. This makes that open fail, and the next one rebuild the file.
-    fn abandon(&self) {
-        let mut start = [0; LMDB_MAGIC.len()];
-        if self.description.read_exact_at(&mut start, 0).is_ok() && start == LMDB_MAGIC {
-            let _nobody_to_tell = self.description.write_all_at(&[0; LMDB_MAGIC.len()], 0);
-        }
-    }
-
-    fn take(file: &File) -> io::Result<Claim> {
-        let description = reopen_for_writing(file).map_err(|_| Errno::NOLCK)?;
-        set_range(&description, Range::WHOLE, LockMode::Exclusive)?;
-        let lock_table = rustix::fs::memfd_create("locks", MemfdFlags::CLOEXEC)?.into();
-        Ok(Claim { description, lock_table })
-    }
-}
-
 /// flock(2). Such a lock belongs to the open file, in the guest as here.
 pub(super) fn set_flock(file: &File, mode: LockMode) -> io::Result<()> {
     let operation = match mode {
@@ -186,6 +155,15 @@ pub(super) fn set_flock(file: &File, mode: LockMode) -> io::Result<()> {
         LockMode::Exclusive => FlockOperation::NonBlockingLockExclusive,
     };
     Ok(rustix::fs::flock(file, operation)?)
+}
+
+fn claim_if_needed(file: &File, is_read_only: bool) -> io::Result<Option<Claim>> {
+    if !needs_claim(file)? {
+        return Ok(None);
+    }
+    let description = reopen_for_writing(file).map_err(|_| Errno::NOLCK)?;
+    set_range(&description, Range::WHOLE, LockMode::Exclusive)?;
+    Claim::new(description, is_read_only).map(Some)
 }
 
 fn needs_claim(file: &File) -> io::Result<bool> {

@@ -1,5 +1,6 @@
 //! The user's side of a share. One thread handles a request at a time, so a guest can queue nothing here.
 
+mod claim;
 mod descriptor;
 mod feed;
 mod git_locks;

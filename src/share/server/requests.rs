@@ -1,5 +1,6 @@
 //! Carries out a guest's requests.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Seek, SeekFrom};
@@ -50,26 +51,39 @@ pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> i
         Request::Mounted(_) | Request::CaughtUp(_) => {}
         Request::List(target) => list(feed, target)?,
         Request::Stat(target) => feed.report_file(&feed.scope.find(target)?, Cause::Host)?,
-        Request::Fetch(target) => fetch(feed, target)?,
+        Request::Fetch(target) => fetch(feed, locks, target)?,
         Request::Open { target, handle, writes } => {
             feed.scope.check_room_for_file()?;
             let file = reopen(&feed.scope.find(target)?, *writes)?;
             feed.report_file(&file, Cause::Host)?;
             feed.scope.hold(*handle, file);
         }
-        Request::OpenName(place, handle) => return open_name(&mut feed.scope, place, *handle),
+        Request::OpenName(place, handle) => return open_name(feed, place, *handle),
         Request::Close(handle) => {
             locks.close(*handle);
             feed.scope.close(*handle);
         }
         Request::Read { count, .. } if *count > DATA_BYTES_MAX => return Err(Errno::INVAL.into()),
         Request::Read { target, offset, count } => {
-            return read(&feed.scope.open(target, false)?, *offset, (*count).into()).map(Reply::Data);
+            let file = feed.scope.open(target, false)?;
+            let mut data = read(&file, *offset, (*count).into())?;
+            if *offset == 0
+                && let Some(claim) = locks.claim(feed.scope.attributes(&file)?.id)
+            {
+                claim.show_magic(&mut data);
+            }
+            return Ok(Reply::Data(data));
         }
         Request::Write { handle, offset, appends, data } => {
             let file = feed.scope.find(&Target::Open(*handle))?;
             let is_elsewhere = *appends && file.metadata()?.len() != *offset;
-            let written = if *appends { append(&file, data) } else { file.write_all_at(data, *offset) };
+            let mut data = Cow::from(data.as_slice());
+            if *offset == 0
+                && let Some(claim) = locks.claim(feed.scope.attributes(&file)?.id)
+            {
+                claim.withhold_magic(data.to_mut());
+            }
+            let written = if *appends { append(&file, &data) } else { file.write_all_at(&data, *offset) };
             // The guest's cache has the data already.
             feed.report_file(&file, if is_elsewhere || written.is_err() { Cause::HostWrite } else { Cause::Guest })?;
             written?;
@@ -149,7 +163,7 @@ fn lock(
     dir: FileId,
 ) -> io::Result<()> {
     let open = open_file(feed, handle)?;
-    let was_claimed = locks.is_claimed(open.id);
+    let was_claimed = locks.claim(open.id).is_some();
     match kind {
         LockKind::File => set_flock(&open.file, mode)?,
         LockKind::Bytes(owner, range) => locks.set(&open, owner, range, mode)?,
@@ -167,21 +181,27 @@ fn open_file(feed: &Feed, handle: Handle) -> io::Result<OpenFile> {
     Ok(OpenFile { id: feed.scope.attributes(&file)?.id, file, handle })
 }
 
-fn open_name(scope: &mut Scope, place: &Place, handle: Handle) -> io::Result<Reply> {
-    scope.check_room_for_file()?;
-    let file = reopen(&scope.step(&scope.parent(place)?.file, &place.name)?, false)?;
-    let attributes = scope.attributes(&file)?;
-    scope.hold(handle, file);
+fn open_name(feed: &mut Feed, place: &Place, handle: Handle) -> io::Result<Reply> {
+    feed.scope.check_room_for_file()?;
+    let file = reopen(&feed.scope.step(&feed.scope.parent(place)?.file, &place.name)?, false)?;
+    // The guest may know the file from under its temporary name, when it was still empty.
+    feed.report_file(&file, Cause::Host)?;
+    let attributes = feed.scope.attributes(&file)?;
+    feed.scope.hold(handle, file);
     Ok(Reply::Opened(attributes))
 }
 
-fn fetch(feed: &mut Feed, target: &Target) -> io::Result<()> {
+fn fetch(feed: &mut Feed, locks: &mut Locks, target: &Target) -> io::Result<()> {
     let file = feed.scope.open(target, false)?;
-    let data = read(&file, 0, SMALL_FILE_BYTES + 1)?;
+    let mut data = read(&file, 0, SMALL_FILE_BYTES + 1)?;
     if data.len() as u64 > SMALL_FILE_BYTES {
         return Err(Errno::FBIG.into());
     }
-    feed.send(Message::Contents(feed.scope.attributes(&file)?.id, data))
+    let id = feed.scope.attributes(&file)?.id;
+    if let Some(claim) = locks.claim(id) {
+        claim.show_magic(&mut data);
+    }
+    feed.send(Message::Contents(id, data))
 }
 
 fn read(mut file: &File, offset: u64, count: u64) -> io::Result<ByteBuf> {

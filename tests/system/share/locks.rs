@@ -118,8 +118,25 @@ fn a_lost_share_invalidates_only_the_lock_table_of_lmdb() {
     shell(&share.guest, r"printf '\336\300\357\276' >lock.mdb; printf data >notes-shm");
     let files = ["lock.mdb", "notes-shm"].map(|name| open(&share.guest, name));
     assert!(files.iter().all(|file| lock(file, 0, F_RDLCK)));
+    // Its process may be killed at any moment.
+    assert_eq!(shell(&share.host, "cat lock.mdb notes-shm"), "\0\0\0\0data");
     share.cut();
     assert_eq!(shell(&share.host, "cat lock.mdb notes-shm"), "\0\0\0\0data");
+}
+
+#[test]
+fn the_lock_table_of_lmdb_is_valid_in_the_guest_and_after_its_close() {
+    let share = Setup::new().mount("guest");
+    shell(&share.guest, "touch lock.mdb");
+    let file = open(&share.guest, "lock.mdb");
+    assert!(lock(&file, 0, F_RDLCK));
+    shell(&share.guest, r"printf '\336\300\357\276' 1<>lock.mdb");
+    let magic = "od -An -tx4 lock.mdb";
+    assert_eq!(shell(&share.host, &format!("touch -d yesterday lock.mdb; {magic}")), "00000000");
+    share.await_changes();
+    assert_eq!(shell(&share.guest, magic), "beefc0de");
+    drop(file);
+    crate::support::wait::wait_for("the close", || shell(&share.host, magic) == "beefc0de");
 }
 
 #[test]

@@ -184,6 +184,19 @@ fn a_file_that_is_replaced_all_the_time_is_always_there() {
 }
 
 #[test]
+fn a_replacement_does_not_keep_the_size_that_it_had_under_its_temporary_name() {
+    // Without events, the lookup is the first to find the rename.
+    let setup = Setup::new().watches_max(Some(0));
+    shell(&setup.host(), "echo 1 >file");
+    let share = setup.mount("guest");
+    shell(&share.guest, "ls");
+    shell(&share.host, "echo 2 >new; mv new file; touch new");
+    share.catch_up(true);
+    shell(&share.host, "echo 3 >new; mv new file");
+    assert_eq!(share.guest.join("file").metadata().unwrap().len(), 2);
+}
+
+#[test]
 fn a_new_command_sees_a_change_that_has_no_event() {
     let setup = Setup::new();
     shell(&setup.host(), "mkdir dir; echo old >dir/file; ln dir/file ../link");
