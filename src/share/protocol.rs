@@ -3,7 +3,7 @@
 //! The server answers each [`Request`] in order with one [`Message::Reply`], after the changes that it has caused.
 //!
 //! Running guests keep their agent through an upgrade, and users their client, so the protocol only grows. Version 2
-//! (`share=2` in `dial`) appends variants, and the inode numbers after a message, where version 1 ignores them.
+//! (`share=2` in `dial`) appends variants, and puts new fields after a message, where version 1 ignores them.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
@@ -250,6 +250,18 @@ pub struct MountSpec {
     pub user: String,
     /// The directories that the guest replaces with its own. Those outside `path` are absolute, and need version 2.
     pub local: Vec<PathBuf>,
+    /// [`send_message`] appends them to the message.
+    #[serde(skip)]
+    pub extras: MountExtras,
+}
+
+/// What version 2 adds to a [`MountSpec`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct MountExtras {
+    /// The server's machine and directory, which the server fills in.
+    pub origin: Option<String>,
+    /// The client mounts the directory again after a reboot.
+    pub is_kept: bool,
 }
 
 /// Tells the guest what its kernel has to forget.
@@ -324,7 +336,10 @@ pub fn receive<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
 
 pub(crate) fn send_message(output: &mut impl Write, mut message: Message) -> io::Result<()> {
     let inodes = Vec::from_iter(message.all_attributes().iter().map(|attributes| attributes.inode));
-    send(output, &(message, inodes))
+    match &message {
+        Message::Start(spec, _) => send(output, &(&message, inodes, &spec.extras)),
+        _ => send(output, &(&message, inodes)),
+    }
 }
 
 /// Also returns the server's version.
@@ -332,7 +347,11 @@ pub(crate) fn receive_message(input: &mut impl Read) -> io::Result<(Message, Ver
     let frame = read_frame(input)?;
     let (mut message, rest) = postcard::take_from_bytes::<Message>(&frame).map_err(malformed)?;
     let version = if rest.is_empty() { Version::One } else { Version::Two };
-    let mut inodes = postcard::from_bytes::<Vec<u64>>(rest).unwrap_or_default().into_iter();
+    let (inodes, rest) = postcard::take_from_bytes::<Vec<u64>>(rest).unwrap_or_default();
+    if let Message::Start(spec, _) = &mut message {
+        spec.extras = postcard::from_bytes(rest).unwrap_or_default();
+    }
+    let mut inodes = inodes.into_iter();
     for attributes in message.all_attributes() {
         attributes.inode = inodes.next().unwrap_or(attributes.id);
     }

@@ -45,9 +45,10 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let (major, minor) = std::str::from_utf8(fields.nth(1)?).ok()?.split_once(':')?;
     let point = OsString::from_vec(unescape(fields.nth(1)?)).into();
     // The number of optional fields before the separator varies.
-    let mut fields = fields.skip_while(|field| *field != b"-").skip(1).map(String::from_utf8_lossy);
-    let (fs_type, source) = (fields.next()?.into_owned(), fields.next()?.into_owned());
-    let is_writable = fields.next()?.starts_with("rw");
+    let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    let source = String::from_utf8_lossy(&unescape(fields.next()?)).into_owned();
+    let is_writable = fields.next()?.starts_with(b"rw");
     Some(Mount { id, device: (major.parse().ok()?, minor.parse().ok()?), point, fs_type, source, is_writable })
 }
 
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn fields_are_decoded_and_malformed_lines_are_skipped() {
-        let table = b"31 1 254:2 /sub /with\\040space\\134\xff ro shared:1 master:2 - ext4 /dev/vda2 rw,discard\n\
+        let table = b"31 1 254:2 /sub /with\\040space\\134\xff ro shared:1 master:2 - ext4 /a\\040b rw,discard\n\
             32 1 254:3 / /cut rw - ext4\n\
             nonsense\n";
         let expected = Mount {
@@ -86,7 +87,7 @@ mod tests {
             device: (254, 2),
             point: OsString::from_vec(b"/with space\\\xff".to_vec()).into(),
             fs_type: "ext4".to_owned(),
-            source: "/dev/vda2".to_owned(),
+            source: "/a b".to_owned(),
             is_writable: true,
         };
         assert_eq!(parse(table), [expected]);

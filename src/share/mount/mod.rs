@@ -1,5 +1,6 @@
 //! The guest's side of a share: mounting, its threads, and unmounting. It needs root.
 
+mod aliases;
 mod events;
 mod files;
 mod fuse;
@@ -14,6 +15,7 @@ mod prefetch;
 mod replay;
 mod replica;
 mod replies;
+mod seal;
 mod staging;
 mod system_call;
 
@@ -32,6 +34,7 @@ use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
 use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, ROOT, Request};
+use aliases::Aliases;
 use files::Files;
 use fuse::Frontend;
 use link::{Link, Recipient};
@@ -51,6 +54,7 @@ static THREAD: TaskKind = TaskKind::new("share");
 
 /// The requests that can wait for the server at once.
 const FUSE_THREADS: usize = 4;
+const MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOATIME);
 
 /// Dropping it unmounts the share, and fails the requests of those who still use it.
 pub struct Share {
@@ -80,6 +84,7 @@ impl Share {
     pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles) -> io::Result<()> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
         let path = self.mount_point.insert(MountPoint::prepare(&self.spec)?).path.clone();
+        let proc = local.proc.clone();
         let local = self.local_directories(&path, local)?;
         let input = self.input.take().ok_or(Errno::BUSY)?;
         self.spawn(move |link| link.receive_all(input))?;
@@ -89,12 +94,12 @@ impl Share {
             "fd={},rootmode=40000,user_id=0,group_id=0,allow_other,default_permissions,max_read={DATA_BYTES_MAX}",
             device.as_raw_fd()
         ))?;
-        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
-        rustix::mount::mount("blixard", &path, FS_TYPE, flags, options.as_c_str())?;
+        let source = self.spec.extras.origin.as_deref().unwrap_or("blixard");
+        rustix::mount::mount(source, &path, FS_TYPE, MOUNT_FLAGS, options.as_c_str())?;
         let files = self.start_file_system(device, owner, local.clone())?;
         self.own_mount.attach(&path)?;
         if self.spec.is_read_only {
-            rustix::mount::mount_remount(&path, flags | MountFlags::BIND | MountFlags::RDONLY, "")?;
+            rustix::mount::mount_remount(&path, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
         }
         // No lookup announces a watcher of the root.
         let _reported_at_its_use = files.enter(ROOT);
@@ -104,8 +109,22 @@ impl Share {
         }
         if !self.spec.is_private {
             self.end_when_unmounted(path)?;
+        } else if let Some(origin) = &self.spec.extras.origin {
+            self.keep_aliases(Aliases::new(&proc, origin, &path)?)?;
         }
         Ok(())
+    }
+
+    fn keep_aliases(&self, mut aliases: Aliases) -> io::Result<()> {
+        aliases.update()?;
+        let own_mount = self.own_mount.clone();
+        self.end_after(move || {
+            aliases.wait_for_change();
+            // An update fails if the other share is just ending, which causes the next update.
+            while own_mount.while_attached(|| aliases.update()).is_some() {
+                aliases.wait_for_change();
+            }
+        })
     }
 
     fn local_directories(&self, base: &Path, files: LocalFiles) -> io::Result<Vec<Arc<LocalDirectory>>> {

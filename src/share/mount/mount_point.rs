@@ -14,6 +14,7 @@ use rustix::fs::{FsWord, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 
+use super::seal;
 use crate::protocol::MountSpec;
 
 pub(super) const FS_TYPE: &str = "fuse.blixard-share";
@@ -51,6 +52,9 @@ impl MountPoint {
                 add_guard(&path, COVERS_OWN)?;
             }
         }
+        if spec.extras.is_kept && !spec.is_read_only {
+            let _has_no_attributes = seal::add(&path);
+        }
         Ok(MountPoint { path, is_private: spec.is_private })
     }
 
@@ -60,7 +64,11 @@ impl MountPoint {
         if self.is_private || has_share(&self.path) {
             let _gone_already = unmount(&self.path, UnmountFlags::FORCE | UnmountFlags::DETACH);
         }
-        if is_clean_end && !self.is_private && is_guarded(&self.path) && mode(&self.path) == Some(COVERS_OWN) {
+        if !is_clean_end || self.is_private {
+            return;
+        }
+        let _not_sealed = seal::remove(&self.path);
+        if is_guarded(&self.path) && mode(&self.path) == Some(COVERS_OWN) {
             let _gone_already = unmount(&self.path, UnmountFlags::DETACH);
         }
     }

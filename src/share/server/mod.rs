@@ -26,7 +26,7 @@ use git_locks::GitLocks;
 pub use hiding::{Pattern, PatternError};
 use locks::Locks;
 pub use neighbours::Neighbours;
-use scope::Scope;
+use scope::{Scope, hashed_id};
 use watch::Watches;
 
 /// The pause between scans of the directories that have no events.
@@ -83,7 +83,10 @@ pub struct Server {
 impl Server {
     pub fn new(dir: &Path, options: Options) -> io::Result<Server> {
         let scope = Scope::new(dir, options.hidden, &options.private, &options.mount.local, options.pinned)?;
-        Ok(Server { scope, watches: Watches::new(options.watches_max), mount: options.mount })
+        let mut server = Server { scope, watches: Watches::new(options.watches_max), mount: options.mount };
+        let machine = hashed_id(std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()) as u32;
+        server.mount.extras.origin = Some(format!("blixard@{machine:08x}:{}", server.directory()?.display()));
+        Ok(server)
     }
 
     /// The canonical path of the directory that was opened.

@@ -15,6 +15,7 @@ enum Trait {
     Writable,
     /// Its guest keeps its locks to itself.
     WritableWithoutLocks,
+    /// Except for a command's share in a current guest, which covers any second path with itself.
     InVm(String),
     /// All processes of the VM see it, at another path than this machine's.
     ElsewhereInVm(String),
@@ -29,7 +30,10 @@ pub struct Neighbours {
 
 impl Neighbours {
     pub fn announce(dir: &Path, mount: &MountSpec, vm: &str, guest: Version) -> Neighbours {
-        let mut traits = vec![Trait::InVm(vm.to_owned())];
+        let mut traits = Vec::new();
+        if !mount.is_private || guest == Version::One {
+            traits.push(Trait::InVm(vm.to_owned()));
+        }
         if mount.path != dir {
             traits.push(Trait::ElsewhereInVm(vm.to_owned()));
         }

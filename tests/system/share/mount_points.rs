@@ -39,6 +39,17 @@ fn the_guests_own_directory_returns_only_after_a_clean_end() {
 }
 
 #[test]
+fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    setup.mount("guest").cut();
+    let write_without_guard = "umount ../guest; touch ../guest/early || echo refused";
+    let after_loss = shell(&setup.host(), write_without_guard);
+    setup.mount("guest").end();
+    assert_eq!([after_loss, shell(&setup.host(), write_without_guard)], ["refused", ""]);
+}
+
+#[test]
 fn the_guest_can_end_a_share() {
     let mut share = Mounted::new();
     shell(&share.host, "echo x >../guest/file; umount ../guest");

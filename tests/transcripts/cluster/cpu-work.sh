@@ -73,13 +73,28 @@ $ git init -q $SCRATCH/other; cpu "echo gitdir: $SCRATCH/other/.git >../.git" --
 blixard: cannot share ...does not lead to a git directory that points back to it...
 [exit 125]
 
+# A command cannot put a file onto itself through another share, whichever is the inner one or the first.
+$ mkdir -p "$SCRATCH/my web/site/img"; cd "$SCRATCH/my web"; echo page >site/index; echo logo >site/img/logo; blixard exec dev -- mount --make-rshared /
+$ start 'touch up; until test /www -ef site; do sleep 0.2; done; touch bound; while test -e /www/index; do sleep 0.2; done' -u 0; first=$!; eventually test -e up
+$ blixard share site dev:/www >$SCRATCH/share & share=$!; eventually test -e bound
+$ cpu 'cp site/index /www'; (cd site/img; cpu 'cp /www/img/logo .'); cat site/index site/img/logo; kill $share; wait $share $first
+...are the same file
+...are the same file
+page
+logo
+[exit 1 1 0]
+$ blixard --at 10.98.0.1 --identity <(cat $SCRATCH/ann.pem) cpu -n dev -- cat site/index
+page
+
 # A restart ends a command, but not a share with --keep, which also follows its path to a new directory.
 $ cd $app; git worktree lock ../linked; blixard share lib dev:/etc/acpi --keep >$SCRATCH/share 2>&1 & share=$!; eventually grep ready $SCRATCH/share
 $ rm -r lib; mkdir lib; touch lib/new; eventually blixard exec dev -- test -e /etc/acpi/new
 $ start 'touch .git/index.lock; sleep 1d'; eventually test -e .git/index.lock; blixard kill dev >/dev/null; wait $!; test ! -e .git/index.lock
-blixard: warning: another share has some of these files at a second path...
 blixard: ...
 [exit 125 0]
 $ blixard start dev >/dev/null; eventually grep 'covers files' $SCRATCH/share; blixard exec dev -- ls /etc/acpi; kill $share; wait $share
 new
+$ blixard share lib dev:/www --keep >$SCRATCH/kept 2>&1 & share=$!; eventually grep ready $SCRATCH/kept
+$ blixard kill dev >/dev/null; eventually grep again $SCRATCH/kept; kill $share; wait $share
+[exit 1]
 $ cd $SCRATCH/alpha/n; clean_up

@@ -10,20 +10,21 @@ mod remount;
 use super::catch_all_signals;
 use blixard_client::failure::Failure;
 use blixard_client::json::Object;
-use blixard_client::output::{print_ready, warn};
+use blixard_client::output::{confirm, print_ready, warn};
 use blixard_ninep::client::Client;
-use blixard_share::protocol::MountSpec;
+use blixard_share::protocol::{MountSpec, Version};
+use blixard_share::server::Neighbours;
 use clap::Args;
 use export::{Export, ShareOptions};
-use mount::Mount;
+use mount::{Mount, SECOND_PATH};
 use remount::remount;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Any parent may be replaced along with the directory, so no single watch would report it.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const NOT_UNMOUNTED: &str =
-    "the share was lost, so its mount point may stay empty and read-only; 'umount' in the guest frees it";
+const NOT_UNMOUNTED: &str = "the share was lost, so its mount point may stay empty and read-only; 'umount' and \
+    'chattr -i' in the guest free it";
 
 #[derive(Debug, Clone, Args)]
 pub struct Share {
@@ -49,6 +50,15 @@ fn parse_destination(text: &str) -> Result<(String, String), &'static str> {
     }
 }
 
+/// A script or a background job only gets the mount's warning.
+fn confirm_second_path(export: &Export, vm: &str) -> Result<(), Failure> {
+    let is_in_foreground = rustix::termios::tcgetpgrp(std::io::stdin()) == Ok(rustix::process::getpgrp());
+    if is_in_foreground && Neighbours::announce(&export.dir, &export.mount, vm, Version::Two).has_second_path() {
+        confirm(&format!("blixard: {SECOND_PATH}\nShare it all the same?"))?;
+    }
+    Ok(())
+}
+
 impl Share {
     pub(crate) async fn run(
         &self,
@@ -58,11 +68,14 @@ impl Share {
     ) -> Result<(), Failure> {
         let (name, path) = &self.destination;
         let dir = export::resolve(&self.dir)?;
-        let spec = MountSpec { path: path.into(), user: self.user.clone().unwrap_or_default(), ..MountSpec::default() };
+        let mut spec =
+            MountSpec { path: path.into(), user: self.user.clone().unwrap_or_default(), ..MountSpec::default() };
+        spec.extras.is_kept = self.keep;
         let export = self.options.export(&dir, &dir, spec, identities)?;
         git::warn_of_deletions(&dir, std::slice::from_ref(&export))?;
         // Its name may pass to another VM.
         let vm = Object::of_vm(client, name).await?.id();
+        confirm_second_path(&export, &vm)?;
         let mut mount = Mount::start(client, &vm, &export, None).await?;
         let mut _connection;
         let mut signals = catch_all_signals()?;

@@ -64,7 +64,7 @@ async fn mount_when_ready(client: &Client, vm: &str, export: &Export) -> Result<
     Ok(Some(mount))
 }
 
-/// After a lost share the mount point is empty and read-only, but a reboot ends that.
+/// After a reboot the mount point takes no new files, but those that the guest had there are writable.
 async fn has_files(client: &Client, vm: &str, export: &Export) -> Result<bool, Failure> {
     let path = export.mount.path.to_string_lossy();
     let session = Session::start_script(client, vm, r#"ls -A "$1" 2>/dev/null | head -n 1"#, &[&path]).await?;
