@@ -6,6 +6,7 @@
 //! **All these Rust items are internal,** and change without notice. The interface that releases keep stable is the
 //! file tree, the command line and the configuration.
 
+pub use blixard_api as api;
 pub use blixard_cli as cli;
 pub use blixard_cluster as cluster;
 pub use blixard_config as config;

@@ -1,0 +1,92 @@
+//! The reply of a `call` file: `key value` lines, of which the last is the outcome.
+
+use crate::errno::{self, Code};
+use blixard_text::one_line;
+use std::fmt;
+
+/// One line of the reply, without its newline.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Line {
+    /// The path of a new object, such as `vms/7` or `vms/3/snapshots/nightly`.
+    Created(String),
+    /// The number of an operation in `/operations`.
+    Operation(u64),
+    Warning(String),
+    Outcome(Outcome),
+}
+
+/// What has become of one write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// Its work has taken effect, or there was nothing to do.
+    Done,
+    /// It was refused, or its work has failed.
+    Failed { code: Code, message: String },
+    /// Its work may have taken effect, or may still do so.
+    Unknown { message: String },
+}
+
+impl Line {
+    /// None for a key of a later release.
+    pub fn parse(text: &str) -> Option<Line> {
+        let (key, value) = text.split_once(' ').unwrap_or((text, ""));
+        match key {
+            "created" => Some(Line::Created(value.to_owned())),
+            "operation" => value.parse().ok().map(Line::Operation),
+            "warning" => Some(Line::Warning(value.to_owned())),
+            "done" => Some(Line::Outcome(Outcome::Done)),
+            "failed" => {
+                let (name, message) = value.split_once(' ').unwrap_or((value, ""));
+                let code = errno::from_name(name).unwrap_or(Code::Fault);
+                Some(Line::Outcome(Outcome::Failed { code, message: message.to_owned() }))
+            }
+            "unknown" => Some(Line::Outcome(Outcome::Unknown { message: value.to_owned() })),
+            _ => None,
+        }
+    }
+}
+
+impl Outcome {
+    /// None if the reply does not have it yet.
+    pub fn of_reply(reply: &str) -> Option<Outcome> {
+        match Line::parse(reply.lines().last()?)? {
+            Line::Outcome(outcome) => Some(outcome),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Line::Created(path) => write!(f, "created {path}"),
+            Line::Operation(id) => write!(f, "operation {id}"),
+            Line::Warning(message) => write!(f, "warning {}", one_line(message)),
+            Line::Outcome(Outcome::Done) => f.write_str("done"),
+            Line::Outcome(Outcome::Failed { code, message }) => {
+                write!(f, "failed {} {}", errno::name(*code), one_line(message))
+            }
+            Line::Outcome(Outcome::Unknown { message }) => write!(f, "unknown {}", one_line(message)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_round_trip() {
+        for text in ["created vms/7", "operation 3", "warning a b", "done", "failed EBUSY a b", "unknown a b"] {
+            assert_eq!(Line::parse(text).unwrap().to_string(), text);
+        }
+        assert_eq!(Line::parse("progress 5"), None);
+    }
+
+    #[test]
+    fn a_guests_message_cannot_forge_an_outcome() {
+        let failure = Line::Outcome(Outcome::Failed { code: Code::Fault, message: "no\ndone".to_owned() });
+        assert!(matches!(Outcome::of_reply(&failure.to_string()), Some(Outcome::Failed { .. })));
+    }
+}

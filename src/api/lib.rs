@@ -1,0 +1,6 @@
+//! The types that the tree's server and its clients share.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod call;
+pub mod errno;
