@@ -4,3 +4,5 @@
 
 pub mod call;
 pub mod errno;
+pub mod lines;
+pub mod view;
