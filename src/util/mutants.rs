@@ -66,6 +66,7 @@ mutants! {
     VolumeLeft "volume-left" "a volume that moves to another node is deleted before it has arrived"
     VolumeUnreverted "volume-unreverted" "a revert leaves out the VM's volumes"
     VolumeKeptOpen "volume-kept-open" "a volume is reported as detached while its guest still has it"
+    OutcomesMixed "outcomes-mixed" "a caller gets the outcome of the VM's previous operation of the same kind"
     JobAttempt "job-attempt" "a report about an older attempt of a job is accepted from any node"
     JobGivenUp "job-given-up" "a report about an attempt that was declared lost is accepted"
     JobLostAgain "job-lost-again" "a lost job is restarted even if that is not allowed"

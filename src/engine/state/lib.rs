@@ -14,6 +14,7 @@
 //! | `volume` | [`DeletedVolumes`] | a VM's [`Volume`]: its location, its snapshots, the search for a missing one |
 //! | `volume/named` | [`NamedVolumes`] | [`NamedVolume`], which follows the VM that it is attached to |
 //! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
+//! | `call` | [`Calls`] | the outcome of each write to a `call` file, and the verbs that wait for a VM |
 //! | `storage` | [`Storages`] | Ceph pools, and which nodes can use them |
 //! | `backup` | [`Plans`] | backup plans and their runs |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
@@ -52,6 +53,7 @@
 pub mod archive;
 pub mod attr_table;
 pub mod backup;
+pub mod call;
 pub mod clocks;
 pub mod command;
 mod declaration;
@@ -83,6 +85,7 @@ pub mod volume;
 
 pub use archive::ArchiveRecord;
 pub use backup::{Plan, PlanVerb, Plans};
+pub use call::Calls;
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
 pub use declaration::Declaration;
 pub use event::history::{HISTORY_MAX, History};
@@ -190,6 +193,10 @@ id!(
     OperationId
 );
 id!(
+    /// A call's id: the entry that made it.
+    CallId
+);
+id!(
     /// A backup plan's id. Never reused.
     PlanId
 );
@@ -234,6 +241,7 @@ pub struct State {
     pub vms: Vms,
     pub volumes: NamedVolumes,
     pub operations: Operations,
+    pub calls: Calls,
     pub storages: Storages,
     pub plans: Plans,
     pub clocks: clocks::Clocks,

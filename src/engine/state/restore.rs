@@ -50,6 +50,7 @@ impl State {
         new.plans.restore(seq, now);
         new.workspaces.restore(seq, now);
         new.users.restore();
+        new.calls.restore();
         new.clocks = crate::clocks::Clocks::default();
         let last_change = LastChange { seq, at: now };
         for kind in [

@@ -446,6 +446,8 @@ pub enum Command {
     },
     Ingress(crate::ingress::IngressReport),
     External(crate::ExternalVerb),
+    /// As the last command of an entry, it makes the others a [call](crate::call). Its reply has the id of that.
+    Call,
 }
 
 impl Command {
@@ -459,6 +461,8 @@ impl Command {
                 verb: VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Pause | VmVerb::Delete | VmVerb::DeleteWithVolumes,
                 ..
             } | Command::Vm { verb: VmVerb::RemoveSnapshot { .. } | VmVerb::MigrateCancel, .. }
+                | Command::Vm { verb: VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. }, .. }
+                | Command::Call
                 | Command::Job { verb: JobVerb::Cancel | JobVerb::Delete, .. }
                 | Command::Queue { verb: QueueVerb::Pause | QueueVerb::Purge | QueueVerb::Delete, .. }
                 | Command::Node { verb: Cordon | Drain | Leave | Remove | Forget, .. }

@@ -8,7 +8,7 @@ use crate::hook::HookVerb;
 use crate::image::ImportReport;
 use crate::node::platform::Feature;
 use crate::rules::{
-    RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
     RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::{Declaration, ObjectKind, TokenVerb};
@@ -20,6 +20,7 @@ impl Command {
     pub fn since(&self) -> u8 {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
+            Command::Call => RULES_CALLS,
             Command::VmNew { spec, .. } => spec.since(),
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),

@@ -175,6 +175,7 @@ impl fmt::Display for Command {
             Command::Tofu { name, verb } => write!(f, "tofu/{} {verb}", quote(name)),
             Command::RecallJob(job) => write!(f, "jobs/{} recall", job.id),
             Command::RecallMembers { array, members } => write!(f, "jobs/{array} recall members={}", members.len()),
+            Command::Call => f.write_str("call"),
             Command::JobsDue => f.write_str("jobs due"),
             Command::JobRuns { job, runs_ms, done_ms, .. } => {
                 write!(f, "jobs/{job} runs={} done={}", runs_ms.len(), rfc3339(*done_ms))
@@ -217,6 +218,9 @@ impl fmt::Display for VmVerb {
             VmVerb::Start => f.write_str("start"),
             VmVerb::Stop { grace_ms: None } => f.write_str("stop"),
             VmVerb::Stop { grace_ms: Some(ms) } => write!(f, "stop grace={}", duration::print(*ms)),
+            VmVerb::ShutDown { grace_ms } => write!(f, "{} wake=yes", VmVerb::Stop { grace_ms: *grace_ms }),
+            VmVerb::ForceDelete { with_volumes: false } => f.write_str("delete force=yes"),
+            VmVerb::ForceDelete { with_volumes: true } => f.write_str("delete volumes=yes force=yes"),
             VmVerb::Kill => f.write_str("kill"),
             VmVerb::Restart => f.write_str("restart"),
             VmVerb::Pause => f.write_str("pause"),
@@ -359,6 +363,7 @@ impl fmt::Display for VmReport {
             VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::Idle => f.write_str("idle"),
+            VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),
             VmReport::Wake => f.write_str("wake"),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
             VmReport::DiskJob {

@@ -1,8 +1,8 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
 use crate::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_VOLUME_LIFECYCLE,
-    RULES_VOLUMES,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS,
+    RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::vm::device::{DeviceChange, DeviceVerb};
 use crate::{
@@ -109,6 +109,14 @@ pub enum VmVerb {
     },
     /// Deletes its attached volumes too.
     DeleteWithVolumes,
+    /// Like [`VmVerb::Stop`], but a sleeping guest is woken in order to shut down.
+    ShutDown {
+        grace_ms: Option<u64>,
+    },
+    /// Stops the VM if necessary, and then deletes it.
+    ForceDelete {
+        with_volumes: bool,
+    },
 }
 
 impl VmVerb {
@@ -119,7 +127,7 @@ impl VmVerb {
             Start | Stop { .. } | Kill | Restart | Pause | Resume | Snapshot { origin: SnapshotOrigin::User, .. } => {
                 Permission::Use
             }
-            VmVerb::Suspend | VmVerb::SnapshotMemory { .. } => Permission::Use,
+            VmVerb::Suspend | VmVerb::SnapshotMemory { .. } | VmVerb::ShutDown { .. } => Permission::Use,
             _ => Permission::Control,
         }
     }
@@ -134,6 +142,7 @@ impl VmVerb {
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
+            VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => RULES_CALLS,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
             VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
@@ -255,6 +264,8 @@ pub enum VmReport {
     Idle,
     /// Any node has a client for the sleeping VM. It holds for any generation.
     Wake,
+    /// An attempt to grow the root disk has failed while a caller waits. The VM's error has the reason.
+    GrowFailed { bytes: u64 },
 }
 
 impl VmReport {
@@ -276,6 +287,7 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
+            VmReport::GrowFailed { .. } => RULES_CALLS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }
                 if file.xxh3.is_some() =>

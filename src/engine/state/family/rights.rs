@@ -88,7 +88,7 @@ pub(crate) fn authorize(state: &State, guest: Guest, command: &Command) -> Resul
 fn authorize_on_itself(state: &State, vm: VmId, verb: &VmVerb) -> Result<(), Refusal> {
     let own = own_snapshots(state, vm);
     match verb {
-        VmVerb::Stop { .. } | VmVerb::Kill => Ok(()),
+        VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill => Ok(()),
         _ if takes_snapshot(verb) && own.len() < OWN_SNAPSHOTS_MAX => Ok(()),
         _ if takes_snapshot(verb) => Err(Refusal::no_space(format!(
             "no capacity: a guest may keep {OWN_SNAPSHOTS_MAX} snapshots of itself; use remove-snapshot"
@@ -111,6 +111,8 @@ fn authorize_on_descendant(verb: &VmVerb) -> Result<(), Refusal> {
         | VmVerb::Resume
         | VmVerb::Suspend
         | VmVerb::Delete
+        | VmVerb::ShutDown { .. }
+        | VmVerb::ForceDelete { with_volumes: false }
         | VmVerb::Revert { .. }
         | VmVerb::RemoveSnapshot { .. }
         | VmVerb::Userdata { .. } => Ok(()),

@@ -97,6 +97,8 @@ pub(crate) struct StoredState {
     families: crate::Families,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     ingress: crate::ingress::Ingress,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    calls: crate::Calls,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -186,6 +188,7 @@ impl From<StoredState> for State {
             clocks: stored.clocks,
             families: stored.families,
             ingress: stored.ingress,
+            calls: stored.calls,
             owner_changes: stored.owner_changes,
             workspaces: stored.workspaces,
             operations: stored.operations,
@@ -215,6 +218,7 @@ impl From<State> for StoredState {
             clocks: state.clocks,
             families: state.families,
             ingress: state.ingress,
+            calls: state.calls,
             owner_changes: state.owner_changes,
             workspaces: state.workspaces,
             operations: state.operations,

@@ -2,7 +2,8 @@
 
 use crate::archive::EventRow;
 use crate::{
-    ArchiveRecord, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject, VmId, VolumeId,
+    ArchiveRecord, CallId, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject, VmId,
+    VolumeId,
 };
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -26,6 +27,10 @@ pub(crate) struct Context {
     /// The volumes that may have to follow a change, and the VMs whose volumes have changed.
     pub(crate) unsettled_volumes: BTreeSet<VolumeId>,
     pub(crate) unsettled_vms: BTreeSet<VmId>,
+    /// The VMs whose calls have yet to be judged.
+    pub(crate) changed_vms: BTreeSet<VmId>,
+    /// The call that the entry's commands belong to.
+    pub(crate) call: Option<CallId>,
     events: Vec<Event>,
     archive: Vec<ArchiveRecord>,
     /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
@@ -43,10 +48,17 @@ impl Context {
             actor: None,
             unsettled_volumes: BTreeSet::new(),
             unsettled_vms: BTreeSet::new(),
+            changed_vms: BTreeSet::new(),
+            call: None,
             events: Vec::new(),
             archive: Vec::new(),
             touched: BTreeMap::new(),
         }
+    }
+
+    /// A context of the same entry, for a command that is only tried.
+    pub(crate) fn scratch(&self) -> Context {
+        Context::new(self.seq, self.now, EntryId { node: self.node, boot: self.boot, n: 0 })
     }
 
     /// Emits an event, and updates the modification time of the subject's directory.

@@ -6,6 +6,7 @@ use crate::TokenVerb;
 use crate::archive::emit::archive_session;
 use crate::archive::emit::prune_history;
 use crate::backup::apply::plan_verb;
+use crate::call::{self, Call};
 use crate::clocks::apply::{follow_step, report_clock};
 use crate::declaration::{declare, leave_sets};
 use crate::family::rights;
@@ -51,7 +52,7 @@ use crate::vm::expiry::expire_vms;
 use crate::volume::named::restore::replace_missing;
 use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
-use crate::{AccessTarget, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
+use crate::{AccessTarget, CallId, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 
@@ -67,7 +68,6 @@ pub(crate) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Ref
 }
 
 fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
-    let mut replies = Vec::with_capacity(commands.len());
     let stored_inputs = tx.state.jobs.stored_input_count();
     follow_step(tx);
     // Before the commands, so that expired uploads do not count against the limits.
@@ -76,14 +76,10 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
     if matches!(tx.by, Principal::User(_)) && tx.cx.keeps_history && tx.has_volume_lifecycle() {
         tx.cx.actor = Some(tx.user().into());
     }
-    for (index, command) in commands.iter().enumerate() {
-        let reply = run_idempotent(tx, command).map_err(|refusal| match commands.len() {
-            1 => refusal,
-            _ => refusal.with_index(index),
-        })?;
-        replies.push(reply);
-        settle_volumes(tx);
-    }
+    let replies = match commands {
+        [verbs @ .., Command::Call] => run_call(tx, verbs)?,
+        _ => run_each(tx, commands, None)?,
+    };
     tx.cx.actor = None;
     loop {
         expire_vms(tx)?;
@@ -91,7 +87,8 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         settle_vms(tx)?;
         settle_volumes(tx);
         settle_jobs(tx);
-        if !settle_families(tx) {
+        let has_ended_child = settle_families(tx);
+        if !call::run::settle(tx, dispatch) && !has_ended_child {
             break;
         }
     }
@@ -102,20 +99,62 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
     Ok(replies)
 }
 
+fn run_call(tx: &mut Transaction<'_>, verbs: &[Command]) -> Result<Vec<Reply>, Refusal> {
+    check_rules(tx, &Command::Call)?;
+    let id = CallId(tx.cx.seq);
+    tx.cx.call = Some(id);
+    let mut call = Call::default();
+    let mut replies = run_each(tx, verbs, Some(&mut call))?;
+    call.finish(tx, id);
+    replies.push(Reply::Created(id.0));
+    Ok(replies)
+}
+
+fn run_each(
+    tx: &mut Transaction<'_>,
+    commands: &[Command],
+    mut call: Option<&mut Call>,
+) -> Result<Vec<Reply>, Refusal> {
+    let mut replies = Vec::with_capacity(commands.len());
+    for (index, command) in commands.iter().enumerate() {
+        let reply = run_idempotent(tx, command, call.as_deref_mut()).map_err(|refusal| match commands.len() {
+            1 => refusal,
+            _ => refusal.with_index(index),
+        })?;
+        settle_volumes(tx);
+        call::run::after_command(tx, command, &reply);
+        replies.push(reply);
+    }
+    Ok(replies)
+}
+
+fn run(tx: &mut Transaction<'_>, command: &Command, call: Option<&mut Call>) -> Result<Reply, Refusal> {
+    match call {
+        Some(call) => call.run(tx, command, dispatch),
+        None => dispatch(tx, command),
+    }
+}
+
 /// Runs a command, or returns its earlier reply if its idempotency key was already used.
-fn run_idempotent(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal> {
+fn run_idempotent(tx: &mut Transaction<'_>, command: &Command, call: Option<&mut Call>) -> Result<Reply, Refusal> {
     check_rules(tx, command)?;
-    let Some(key) = command.idempotency_key() else { return dispatch(tx, command) };
+    let Some(key) = command.idempotency_key() else { return run(tx, command, call) };
     let user = tx.user();
     if let Some(reply) =
         tx.state.idempotency_keys.lookup(user, key, command)?.filter(|_| !injected(Mutant::KeyForgotten))
         && !is_schedule_gone(tx, command, &reply)
     {
+        if let Some(call) = call {
+            call.repeat(tx, tx.state.idempotency_keys.call(user, key), &reply);
+        }
         return Ok(reply);
     }
-    let reply = dispatch(tx, command)?;
+    let reply = run(tx, command, call)?;
     let is_unfinished = |id| tx.state.jobs.is_unfinished(id);
     tx.state.idempotency_keys.insert((user, key), command, reply.clone(), tx.cx.now, is_unfinished);
+    if let Some(call) = tx.cx.call {
+        tx.state.idempotency_keys.set_call(user, key, call);
+    }
     Ok(reply)
 }
 
@@ -151,8 +190,8 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::ImageSetUsers { .. }
         | Command::Declare(_)
         | Command::ImageSetSize { .. } => Ok(()),
-        // They change nothing that a user can see, and the verb that follows is checked.
-        Command::RecallJob(_) | Command::RecallMembers { .. } => Ok(()),
+        // They change nothing that a user can see, and the verb beside them is checked.
+        Command::RecallJob(_) | Command::RecallMembers { .. } | Command::Call => Ok(()),
         // It has taken place, whatever the user may do by now.
         Command::VmSession { .. } => Ok(()),
         Command::Token { user, verb: TokenVerb::IssueOwn { .. } | TokenVerb::RevokeOwn { .. } }
@@ -231,6 +270,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::Init { cluster, node, admin, admin_uid, rules } => {
             bootstrap(tx, cluster, node, (admin, *admin_uid), *rules)
         }
+        Command::Call => Err(Refusal::invalid("invalid entry: only its last command can make it a call")),
         Command::SettingsSet { changes } => set_settings(tx, changes.clone()),
         Command::Declare(declaration) => declare(tx, declaration),
         Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),

@@ -2,8 +2,9 @@
 //! the job that it created is unfinished.
 
 use crate::job::spec::InputMode;
-use crate::{Command, JobId, Reply};
+use crate::{CallId, Command, JobId, Reply};
 use blixard_text::{Refusal, attrs::shown};
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,8 @@ struct KeyRecord {
     reply: Reply,
     /// The job that the command created.
     job: Option<JobId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    call: Option<CallId>,
 }
 
 /// The idempotency keys of all users.
@@ -96,7 +99,7 @@ impl IdempotencyKeys {
             _ => None,
         };
         if let Some(before) =
-            self.records.insert(name.clone(), KeyRecord { at_ms, command: digest(command), reply, job })
+            self.records.insert(name.clone(), KeyRecord { at_ms, command: digest(command), reply, job, call: None })
         {
             self.unindex(before.at_ms, &name);
         }
@@ -115,6 +118,17 @@ impl IdempotencyKeys {
                 }
                 _ => drop(self.records.remove(&name)),
             }
+        }
+    }
+
+    /// The call that first used the key.
+    pub(crate) fn call(&self, user: &str, key: &str) -> Option<CallId> {
+        self.records.get(&(user.to_owned(), key.to_owned()))?.call
+    }
+
+    pub(crate) fn set_call(&mut self, user: &str, key: &str, call: CallId) {
+        if let Some(record) = self.records.get_mut(&(user.to_owned(), key.to_owned())) {
+            record.call = Some(call);
         }
     }
 

@@ -57,6 +57,7 @@ impl State {
         check_families(self)?;
         check_volumes(self)?;
         check_operations(self)?;
+        self.calls.check()?;
         check_workspaces(self)?;
         check_scheduler(self)?;
         check_queues(self)?;

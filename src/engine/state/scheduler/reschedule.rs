@@ -114,8 +114,8 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
         let Some(vm) = tx.state.vms.get(key.1).filter(|vm| !vm.volume.is_missing()).cloned() else { continue };
         let needs_at_least = |smaller: &Arc<Vm>| {
             vm.spec.image == smaller.spec.image
-                && vm.spec.memory_bytes >= smaller.spec.memory_bytes
-                && vm.spec.cpus >= smaller.spec.cpus
+                && vm.size_at_start().memory_bytes >= smaller.size_at_start().memory_bytes
+                && vm.size_at_start().cpus >= smaller.size_at_start().cpus
         };
         if no_fit.as_ref().is_some_and(needs_at_least) {
             continue;

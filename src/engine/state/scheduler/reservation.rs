@@ -137,7 +137,7 @@ fn find_job_reservation(
 
 /// Finds a reservation for a VM.
 fn find_vm_reservation(state: &State, vm: &Vm, releases: &[(&Node, ReleaseTimeline)]) -> Option<CapacityReservation> {
-    let requested = Allocation { memory_bytes: vm.spec.memory_bytes, cpus: vm.spec.cpus.into(), disk_bytes: 0 };
+    let requested = vm.size_at_start();
     let releases = releases.iter().filter(|(node, _)| lacks_only_capacity_on(state, node, vm));
     let (until_ms, node) = earliest_fit(releases, |node, released| vm_shortage(state, node, vm, released).is_none())?;
     Some(CapacityReservation { holder: ReservationHolder::Vm(vm.id), class: None, requested, node, until_ms })

@@ -193,11 +193,11 @@ pub(super) fn vm_shortage<'v>(
         return Some(FilterReason::Image(missing));
     }
     let (bytes, cpus, disk_bytes) = free_for_vm(state, node, vm, released);
-    let requested_cpus = vm.spec.cpus.into();
+    let Allocation { memory_bytes: requested_bytes, cpus: requested_cpus, .. } = vm.size_at_start();
     let requested_disk =
         if state.rules() < RULES_VOLUMES { vm.spec.disk_bytes.unwrap_or_default() } else { vm.volume_bytes() };
-    if bytes < vm.spec.memory_bytes {
-        return Some(FilterReason::Memory { requested: vm.spec.memory_bytes, remaining: bytes });
+    if bytes < requested_bytes {
+        return Some(FilterReason::Memory { requested: requested_bytes, remaining: bytes });
     }
     if cpus < requested_cpus {
         return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });

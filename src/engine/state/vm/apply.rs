@@ -2,16 +2,15 @@
 
 use super::change::{change_address, check_quota, set_vm};
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
-use super::sleep;
 use super::{FAILURES_MAX, VmTransition, device};
+use super::{delete, sleep};
+use crate::call::deferred::{defer, line_up};
 use crate::machine::transaction::Transaction;
-use crate::operation::admit::check_not_read;
 use crate::operation::apply::make_irreversible;
 use crate::operation::migration::apply as migration;
 use crate::operation::{disk_job, storage_move, write};
 use crate::scheduler::capacity::capacity_freed;
 use crate::scheduler::vm_placement::{VmPlacement, place};
-use crate::volume::named::attach::{delete_with_all_volumes, delete_with_volumes};
 use crate::volume::{search, snapshot};
 use crate::{
     AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, OperationKind, Reply, Vm, VmId, VmReport,
@@ -37,10 +36,21 @@ pub(crate) fn vm_verb(
         };
         vm.node = tx.state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
     }
-    let was_sleeping = matches!(verb, VmVerb::Stop { .. } | VmVerb::Suspend) && vm.forbid_wake();
+    if line_up(tx, &vm, verb)? {
+        return Ok(Reply::Done);
+    }
+    if let VmVerb::ShutDown { grace_ms } = *verb
+        && vm.is_in_sleep()
+    {
+        VmSpec::check_grace(grace_ms.unwrap_or(vm.spec.grace_ms))?;
+        defer(tx, &vm, VmVerb::Stop { grace_ms })?;
+        return Ok(Reply::Done);
+    }
+    let was_sleeping =
+        matches!(verb, VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Suspend) && vm.forbid_wake();
     let mut change = match verb {
         VmVerb::Start => vm.start(),
-        VmVerb::Stop { grace_ms } => {
+        VmVerb::Stop { grace_ms } | VmVerb::ShutDown { grace_ms } => {
             let grace_ms = grace_ms.unwrap_or(vm.spec.grace_ms);
             VmSpec::check_grace(grace_ms)?;
             vm.stop(grace_ms)
@@ -54,19 +64,9 @@ pub(crate) fn vm_verb(
         VmVerb::Restart => vm.restart(),
         VmVerb::Pause => vm.check_not_in(OperationKind::Migrate).and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
-        VmVerb::Delete | VmVerb::DeleteWithVolumes => {
-            vm.check_unprotected()?;
-            if vm.is_asleep() {
-                return Err(Refusal::busy(format!("{} is busy: it is asleep; stop it first", vm.display_name())));
-            }
-            vm.check_not_in(OperationKind::MoveStorage)?;
-            check_not_read(tx.state, &vm, None)?;
-            if *verb == VmVerb::Delete {
-                delete_with_volumes(tx, &mut vm)
-            } else {
-                delete_with_all_volumes(tx, &mut vm)
-            }
-        }
+        VmVerb::Delete => delete::delete(tx, &mut vm, false),
+        VmVerb::DeleteWithVolumes => delete::delete(tx, &mut vm, true),
+        VmVerb::ForceDelete { with_volumes } => delete::force(tx, &mut vm, *with_volumes),
         VmVerb::Set { name, changes } => set_vm(tx, &mut vm, name.as_deref(), changes),
         VmVerb::Address { pool, ip } => change_address(tx, &mut vm, pool.as_deref(), *ip),
         VmVerb::Userdata { text } => vm.set_userdata(text),
@@ -86,7 +86,7 @@ pub(crate) fn vm_verb(
         change = VmTransition::Changed(if vm.is_active() { EventKind::Stopping } else { EventKind::Stopped });
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
-        vm.check_fits_memory(tx.state.rules())?;
+        vm.check_change_fits_memory(tx.state)?;
     }
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     check_quota(tx.state, &vm, needed)?;
@@ -144,6 +144,10 @@ pub(crate) fn vm_report(
     }
     let change = match report {
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
+        VmReport::GrowFailed { .. } => {
+            tx.cx.changed_vms.insert(id);
+            return Ok(Reply::Done);
+        }
         VmReport::Idle => sleep::fall_asleep(tx, &mut vm),
         VmReport::Hardware(hardware) => {
             hardware.check()?;

@@ -35,6 +35,7 @@ pub(super) mod change;
 mod cloud_init;
 pub mod constraints;
 pub(super) mod create;
+mod delete;
 pub mod device;
 pub(super) mod expiry;
 mod health;
@@ -43,12 +44,13 @@ mod identity;
 pub(super) mod invariants;
 pub(super) mod lifecycle;
 mod node_failure;
+mod pending;
 mod report;
 mod restore;
 mod run;
 pub(super) mod service;
 pub mod session;
-mod sleep;
+pub(super) mod sleep;
 pub mod spec;
 pub mod ssh_keys;
 mod start_order;
@@ -277,6 +279,11 @@ impl Vm {
         }
     }
 
+    /// Its name, or else its number.
+    pub(super) fn label(&self) -> String {
+        self.name.as_deref().map_or_else(|| self.id.to_string(), str::to_owned)
+    }
+
     /// True if it has data that exists on only one node.
     pub fn has_local_disk(&self) -> bool {
         !self.is_diskless() && self.volume.shared_storage.is_none()
@@ -347,9 +354,12 @@ impl Vm {
         self.actual = ActualState::Starting;
         self.operations.end(OperationKind::Relocate, Ok(()));
         self.placement_reason = Some(truncate_message(reason, ERROR_BYTES_MAX));
+        let started_spec = self.resuming_spec();
+        let spec = started_spec.as_ref().unwrap_or(&self.spec);
         self.run = Run {
-            allocated_bytes: self.spec.memory_bytes,
-            allocated_cpus: self.spec.cpus,
+            allocated_bytes: spec.memory_bytes,
+            allocated_cpus: spec.cpus,
+            started_spec,
             fenced: self.spec.ha == HaPolicy::Restart,
             unfenced_before: is_restart && (self.run.unfenced_before || !self.run.fenced),
             stop_grace_ms: self.spec.grace_ms,

@@ -118,6 +118,7 @@ impl Vm {
                 | VmReport::ExpiryDue
                 | VmReport::Idle
                 | VmReport::Wake
+                | VmReport::GrowFailed { .. }
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
                 | VmReport::StorageMove { .. }

@@ -18,7 +18,7 @@ use blixard_text::Refusal;
 use std::sync::Arc;
 
 impl Vm {
-    fn has_memory_of_sleep(&self) -> bool {
+    pub(super) fn has_memory_of_sleep(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| resume.memory.is_sleep)
     }
 
@@ -40,6 +40,11 @@ impl Vm {
             ActualState::Running => self.run.resumed.as_ref().is_some_and(|resumed| resumed.memory.is_sleep),
             _ => false,
         }
+    }
+
+    /// True from the beginning of a sleep until its guest answers again.
+    pub(crate) fn is_in_sleep(&self) -> bool {
+        self.is_falling_asleep() || self.is_asleep() || self.is_waking()
     }
 
     /// True if it keeps the memory and CPUs of its last run.
@@ -133,7 +138,7 @@ pub(super) fn fall_asleep(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
 }
 
 /// The report `Wake`.
-pub(super) fn wake(tx: &mut Transaction<'_>, mut vm: Vm) -> Result<Reply, Refusal> {
+pub(crate) fn wake(tx: &mut Transaction<'_>, mut vm: Vm) -> Result<Reply, Refusal> {
     if !vm.is_asleep() {
         return Ok(Reply::Unchanged);
     }

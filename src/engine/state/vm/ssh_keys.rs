@@ -17,7 +17,7 @@ pub struct SshKeyChanges {
     /// The keys that the spec no longer has, newest first.
     pub removed: Vec<String>,
     /// The result of this round, once it is known: an error, or empty.
-    outcome: Option<Arc<str>>,
+    pub(crate) outcome: Option<Arc<str>>,
 }
 
 impl SshKeyChanges {

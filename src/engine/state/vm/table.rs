@@ -381,6 +381,7 @@ impl Vms {
 
     fn index(&mut self, cx: &mut Context, id: VmId, old: Option<&Vm>, new: Option<&Vm>) {
         self.index_name(cx, id, old.and_then(|vm| vm.name.as_ref()), new.and_then(|vm| vm.name.as_ref()));
+        cx.changed_vms.insert(id);
         self.index_placement(old, new);
         self.index_groups(old, new);
         self.index_ports(old, new);

@@ -42,16 +42,25 @@ fn write(lines: &mut String, step: &AppliedRecord) -> fmt::Result {
     }
     lines.push_str(" command='");
     let at = lines.len();
-    write_commands(lines, &entry.commands)?;
+    write_commands(lines, verbs(step))?;
     escape_from(lines, at);
     lines.push('\'');
     Ok(())
+}
+
+/// A write to `call` has the same line as one to `ctl`.
+fn verbs(step: &AppliedRecord) -> &[Command] {
+    match step.entry.commands.as_slice() {
+        [verbs @ .., Command::Call] => verbs,
+        all => all,
+    }
 }
 
 fn write_result(lines: &mut String, step: &AppliedRecord) -> fmt::Result {
     match &step.outcome {
         _ if step.is_duplicate => lines.push_str(" result=repeated"),
         Ok(replies) => {
+            let replies = replies.get(..verbs(step).len()).unwrap_or(replies);
             let distinct = replies.chunk_by(PartialEq::eq).filter_map(<[Reply]>::first);
             for (index, reply) in distinct.enumerate() {
                 lines.push_str(if index == 0 { " result=" } else { "," });

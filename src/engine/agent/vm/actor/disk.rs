@@ -48,7 +48,13 @@ impl VmActor {
                 return self.clear_condition().await;
             }
             Err(HypervisorError::Gone) => {}
-            Err(error) => self.set_condition(Condition::GrowFailed { reason: error.to_string() }).await?,
+            Err(error) => {
+                self.set_condition(Condition::GrowFailed { reason: error.to_string() }).await?;
+                // A condition is reported only when its text changes, but each caller needs an answer.
+                if self.shared.engine.state().calls.has_caller(self.id) {
+                    self.report(generation, VmReport::GrowFailed { bytes }).await?;
+                }
+            }
         }
         tokio::select! {
             exit = instance.exited() => self.set_exited(exit),

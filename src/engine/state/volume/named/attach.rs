@@ -80,14 +80,21 @@ pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Resu
 /// `delete volumes=yes`: deletes a stopped VM and all its volumes, or nothing.
 pub(crate) fn delete_with_all_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
     let change = vm.delete()?;
+    check_volumes_deletable(tx.state, vm)?;
     for volume in tx.state.volumes.clone().attached_to(vm) {
-        volume.check_unprotected()?;
-        if tx.state.volumes.is_read(volume.id) {
-            return Err(volume.busy("it is being copied; wait for that"));
-        }
         remove_volume(tx, volume);
     }
     Ok(change)
+}
+
+pub(crate) fn check_volumes_deletable(state: &State, vm: &Vm) -> Result<(), Refusal> {
+    for volume in state.volumes.attached_to(vm) {
+        volume.check_unprotected()?;
+        if state.volumes.is_read(volume.id) {
+            return Err(volume.busy("it is being copied; wait for that"));
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn detach(state: &State, vm: &mut Vm, name: &str, force: bool) -> Result<VmTransition, Refusal> {

@@ -5,6 +5,7 @@ use super::placement::{free_local_bytes, roomiest};
 use super::{Layer, NamedVolume, VolumeState, VolumeTask};
 use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
+use crate::rules::RULES_CALLS;
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::device::PlugPhase;
 use crate::vm::lifecycle::{store_vm, track};
@@ -156,6 +157,10 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
         && vm.is_none_or(|vm| allows_merge(state, vm, volume))
     {
         volume.begin(VolumeTask::Merge { layer: unused.id, is_prepared: false }, tx.cx.seq);
+        if state.rules() >= RULES_CALLS {
+            // An earlier failure would pass for a stall of this merge.
+            volume.error = None;
+        }
     }
     None
 }

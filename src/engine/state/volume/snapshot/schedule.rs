@@ -8,6 +8,7 @@ use super::{SnapshotOrigin, SnapshotPhase};
 use crate::clocks::WallClock;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
+use crate::rules::RULES_CALLS;
 use crate::vm::VmTransition;
 use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec};
 use blixard_text::{Refusal, duration};
@@ -27,6 +28,13 @@ impl VmSpec {
 impl Vm {
     /// When its next scheduled snapshot is due, in cluster time. None unless it is running and its disk is idle.
     pub fn next_snapshot_ms(&self, wall: WallClock) -> Option<u64> {
+        if self.operations.has(OperationKind::MoveStorage) {
+            return None;
+        }
+        self.snapshot_deadline_ms(wall)
+    }
+
+    fn snapshot_deadline_ms(&self, wall: WallClock) -> Option<u64> {
         let every_ms = self.spec.snapshot_interval_ms()?;
         let previous_ms = self.volume.last_scheduled_ms.max(self.created.millis());
         let is_idle = self.operations.disk_job().is_none()
@@ -53,7 +61,11 @@ pub(crate) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
 /// The timer for `due_ms` has expired. The cluster's time decides, so that one fast clock cannot rotate good snapshots
 /// away. A snapshot that cannot be taken is recorded as a failure and skipped.
 pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
-    if vm.next_snapshot_ms(tx.state.clocks.wall()) != Some(due_ms) || tx.cx.now.millis() < due_ms {
+    let wall = tx.state.clocks.wall();
+    // Under older rules, a snapshot that falls due during a move is skipped.
+    let next_ms =
+        if tx.state.rules() >= RULES_CALLS { vm.next_snapshot_ms(wall) } else { vm.snapshot_deadline_ms(wall) };
+    if next_ms != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
     }
     vm.volume.last_scheduled_ms = tx.cx.now.millis();

@@ -1,0 +1,210 @@
+//! The goals of each verb: what must become true before its caller is told `done`.
+//!
+//! They follow from what the verb asks for, and not from what it has changed. A verb that repeats another caller's
+//! changes nothing, but must wait for the same work.
+
+use super::{Call, Goal, NewFork, Note, VmGoal};
+use crate::vm::device::{DeviceVerb, Plug};
+use crate::{
+    ActualState, Command, DiskJob, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, SpecChanges, State, Vm, VmId,
+    VmVerb, VolumeVerb,
+};
+use blixard_util::mutants::{Mutant, injected};
+
+/// Adds the goals of a command that has just been accepted.
+pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Reply) {
+    if let Some(vm) = vm_to_configure(state, command) {
+        call.expect(Goal::Vm(vm.id, VmGoal::DeviceSettings));
+    }
+    match command {
+        Command::Vm { vm, verb, conditions } => {
+            // A deletion may be complete already.
+            let Some(vm) = state.vms.get(*vm) else { return };
+            VmGoals { call, state, vm }.add_verb(verb);
+            if let Reply::Created(id) = reply
+                && let Some(copy) = state.vms.get(VmId(*id))
+            {
+                VmGoals { call, state, vm: copy }.add_copy(verb, conditions.key.is_some());
+            }
+        }
+        Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
+        Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
+        Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
+        Command::Plan { name, verb: PlanVerb::Start(task) } => {
+            if let Ok(plan) = state.plans.named(name) {
+                call.expect(Goal::Run(plan.id, *task, state.seq()));
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The VM whose process must get the sizes, limits or media that the command names.
+pub(super) fn vm_to_configure<'s>(state: &'s State, command: &Command) -> Option<&'s Vm> {
+    let id = match command {
+        Command::Vm { vm, verb: VmVerb::Device(DeviceVerb::Eject { .. } | DeviceVerb::Insert { .. }), .. } => *vm,
+        Command::Vm { vm, verb: VmVerb::Set { changes, .. }, .. } => {
+            if changes.iops.is_none() && changes.bandwidth.is_none() {
+                return None;
+            }
+            *vm
+        }
+        Command::Volume { volume, verb: VolumeVerb::Set(_), .. } => state.volumes.get(*volume)?.vm?,
+        _ => return None,
+    };
+    state.vms.get(id).map(AsRef::as_ref).filter(|vm| vm.is_active())
+}
+
+struct VmGoals<'a> {
+    call: &'a mut Call,
+    state: &'a State,
+    /// After the verb.
+    vm: &'a Vm,
+}
+
+impl VmGoals<'_> {
+    fn add_verb(&mut self, verb: &VmVerb) {
+        let vm = self.vm;
+        let generation = vm.generation;
+        match verb {
+            VmVerb::Start | VmVerb::Restart | VmVerb::Resume => {
+                let has_yet_to_start = matches!(vm.actual, ActualState::Stopping | ActualState::Waiting);
+                self.expect(VmGoal::Running { generation: generation + u64::from(has_yet_to_start) });
+            }
+            VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill => {
+                self.expect(VmGoal::Stopped { generation, earlier_error: vm.error.clone() });
+            }
+            VmVerb::Pause => self.expect(VmGoal::Paused),
+            VmVerb::Suspend => {
+                if vm.is_suspending() {
+                    self.await_operation(OperationKind::Snapshot);
+                }
+                self.expect(VmGoal::Suspended { generation });
+            }
+            VmVerb::Delete | VmVerb::DeleteWithVolumes | VmVerb::ForceDelete { .. } => self.expect(VmGoal::Gone),
+            VmVerb::Set { changes, .. } => self.add_set(changes),
+            VmVerb::Snapshot { .. } | VmVerb::SnapshotMemory { .. } => {
+                if let Some(snapshot) = vm.volume.snapshots.last() {
+                    self.call.note(Note::Created(format!("vms/{}/snapshots/{}", vm.id, snapshot.name).into()));
+                }
+                self.await_operation(OperationKind::Snapshot);
+            }
+            VmVerb::Revert { .. } => self.await_operation(OperationKind::Revert),
+            VmVerb::RemoveSnapshot { name } => self.add_removal(name),
+            VmVerb::CloneCurrent { .. } => {
+                if let Some(DiskJob::Take(snapshot)) = vm.operations.disk_job() {
+                    self.await_operation(OperationKind::Snapshot);
+                    self.expect(VmGoal::SnapshotReleased(snapshot));
+                }
+            }
+            VmVerb::Migrate { .. } => {
+                self.await_operation(OperationKind::Migrate);
+                self.await_operation(OperationKind::MoveDisk);
+                for volume in self.state.volumes.attached_to(vm).filter(|volume| volume.target().is_some()) {
+                    self.expect(VmGoal::VolumeReady(volume.id));
+                }
+            }
+            VmVerb::Move { .. } => self.await_operation(OperationKind::MoveStorage),
+            VmVerb::Device(verb) => self.add_device(verb),
+            // The goals are those of the new VM.
+            VmVerb::Clone { .. } | VmVerb::Fork { .. } => {}
+            VmVerb::Address { .. }
+            | VmVerb::Userdata { .. }
+            | VmVerb::PlaceDisk
+            | VmVerb::MigrateCancel
+            | VmVerb::BlankDisk => {}
+        }
+    }
+
+    fn add_copy(&mut self, verb: &VmVerb, has_key: bool) {
+        let vm = self.vm;
+        self.call.note(Note::Created(format!("vms/{}", vm.id).into()));
+        self.await_operation(OperationKind::Clone);
+        for volume in vm.plugs.iter().filter_map(Plug::volume) {
+            self.expect(VmGoal::VolumeReady(volume));
+        }
+        if matches!(verb, VmVerb::Fork { .. }) {
+            self.expect(VmGoal::ForkReady);
+            // A repetition with the key would name a fork that is gone.
+            if !has_key {
+                self.call.forks.push(NewFork { vm: vm.id, was_protected: vm.spec.is_protected() });
+            }
+        }
+    }
+
+    fn add_set(&mut self, changes: &SpecChanges) {
+        let vm = self.vm;
+        if (changes.disk_bytes.is_some() || changes.added_disk_bytes.is_some())
+            && let Some(bytes) = vm.disk_to_grow()
+        {
+            self.note_operation(OperationKind::GrowDisk);
+            self.expect(VmGoal::Grown { bytes });
+        }
+        if changes.nics.is_some() {
+            self.await_plugs(|plug| plug.nic().is_some());
+        }
+        for mount in changes.service.mounts.iter().flatten() {
+            self.await_plugs(|plug| plug.volume().is_some() && plug.name() == mount.volume);
+        }
+        if changes.ssh_keys.is_some() {
+            self.expect(VmGoal::SshKeys);
+        }
+        if let Some(pending) = vm.needs_restart_for(self.state.rules()) {
+            self.call.warn(format!("{} needs a restart for {pending}", vm.label()));
+        }
+    }
+
+    fn add_removal(&mut self, name: &str) {
+        let Ok(snapshot) = self.vm.snapshot_named(name) else { return };
+        if self.vm.operations.disk_job() == Some(DiskJob::Remove(snapshot.id)) {
+            self.note_operation(OperationKind::RemoveSnapshot);
+        }
+        self.expect(VmGoal::SnapshotRemoved(snapshot.id));
+        for volume in self.state.volumes.related_to(self.vm.id) {
+            if volume.layer(self.vm.id, snapshot.id).is_some() {
+                self.call.expect(Goal::Merged(volume.id, self.vm.id, snapshot.id));
+            }
+        }
+    }
+
+    fn add_device(&mut self, verb: &DeviceVerb) {
+        match verb {
+            DeviceVerb::Attach { volume, .. } | DeviceVerb::Detach { volume, .. } => {
+                let Some(volume) = self.state.volumes.named(volume) else { return };
+                self.await_plugs(|plug| plug.volume() == Some(volume.id));
+                if matches!(verb, DeviceVerb::Attach { .. }) {
+                    self.expect(VmGoal::VolumeReady(volume.id));
+                }
+            }
+            DeviceVerb::AddNic(spec) => self.await_plugs(|plug| plug.nic().is_some() && plug.name() == spec.name),
+            DeviceVerb::RemoveNic { name } => self.await_plugs(|plug| plug.nic().is_some() && plug.name() == name),
+            DeviceVerb::SetNic { .. } | DeviceVerb::Eject { .. } | DeviceVerb::Insert { .. } => {}
+        }
+    }
+
+    fn await_plugs(&mut self, is_named: impl Fn(&Plug) -> bool) {
+        for plug in self.vm.plugs.iter().filter(|plug| plug.pending_change().is_some() && is_named(plug)) {
+            self.note_operation(OperationKind::Devices);
+            self.expect(VmGoal::Plugged(plug.clone()));
+        }
+    }
+
+    fn await_operation(&mut self, kind: OperationKind) {
+        let Some(mut id) = self.note_operation(kind) else { return };
+        if injected(Mutant::OutcomesMixed) {
+            let earlier = self.state.operations.iter().filter(|other| other.vm == self.vm.id && other.id < id);
+            id = earlier.filter(|other| other.kind == kind).last().map_or(id, |other| other.id);
+        }
+        self.expect(VmGoal::Operation(id));
+    }
+
+    fn note_operation(&mut self, kind: OperationKind) -> Option<OperationId> {
+        let id = self.vm.operations.get(kind)?.id?;
+        self.call.note(Note::Operation(id));
+        Some(id)
+    }
+
+    fn expect(&mut self, goal: VmGoal) {
+        self.call.expect(Goal::Vm(self.vm.id, goal));
+    }
+}

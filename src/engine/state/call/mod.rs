@@ -1,0 +1,163 @@
+//! Calls: writes whose callers learn the outcome of their own work.
+//!
+//! An entry that ends with [`crate::Command::Call`] gets a record. Each of its verbs adds the goals that it must reach
+//! (`goals`). They are judged after every later command that changes their object (`judge`), so no other caller's work
+//! can come between an outcome and its record. A verb that needs its VM awake or stopped first waits in `deferred`.
+
+pub(crate) mod deferred;
+mod goals;
+mod judge;
+pub(crate) mod run;
+mod settle;
+mod stall;
+mod table;
+
+pub use table::Calls;
+
+use crate::backup::Task;
+use crate::vm::device::Plug;
+use crate::{CallId, NodeId, OperationId, PlanId, SnapshotId, VmId, VolumeId};
+use blixard_text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Call {
+    /// They are only appended, so a reader can follow them.
+    pub notes: Vec<Note>,
+    /// The call has ended when none is left.
+    goals: Vec<Goal>,
+    /// That of the first goal to fail. ETIMEDOUT means that the outcome is unknown.
+    failure: Option<Refusal>,
+    /// The forks that are deleted if one of them fails.
+    forks: Vec<NewFork>,
+}
+
+/// What a caller learns before the outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Note {
+    /// A path in the tree.
+    Created(Arc<str>),
+    Operation(OperationId),
+    Warning(Arc<str>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct NewFork {
+    vm: VmId,
+    /// Only a protection that was set later keeps the fork.
+    was_protected: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Goal {
+    Vm(VmId, VmGoal),
+    /// A volume has merged its layer of a VM's removed snapshot.
+    Merged(VolumeId, VmId, SnapshotId),
+    Found(VolumeId),
+    Drained(NodeId),
+    NodeRemoved(NodeId),
+    /// The run with this id has ended.
+    Run(PlanId, Task, u64),
+    /// A line repeats the `id=` of a line of this call.
+    Same(CallId),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum VmGoal {
+    Running {
+        generation: u64,
+    },
+    Paused,
+    Stopped {
+        generation: u64,
+        /// An error that appears during the stop is passed on as a warning.
+        earlier_error: Option<Arc<str>>,
+    },
+    Suspended {
+        generation: u64,
+    },
+    Gone,
+    ForkReady,
+    /// It runs again after a revert, if it should.
+    Restarted,
+    Operation(OperationId),
+    SnapshotRemoved(SnapshotId),
+    /// The temporary snapshot of a clone is gone, or stays for good.
+    SnapshotReleased(SnapshotId),
+    /// The change that this plug had pending.
+    Plugged(Plug),
+    DeviceSettings,
+    Grown {
+        bytes: u64,
+    },
+    SshKeys,
+    VolumeReady(VolumeId),
+    /// No clean-up is left that would refuse the caller's next verb.
+    Quiet,
+    /// The call's deferred verbs have run, and added their own goals.
+    Deferred,
+}
+
+/// The object whose changes decide a goal. VMs come last, because only their changes are tracked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Watched {
+    Volume(VolumeId),
+    Node(NodeId),
+    Plan(PlanId),
+    Call(CallId),
+    Vm(VmId),
+}
+
+impl Goal {
+    fn watched(&self) -> Watched {
+        match *self {
+            Goal::Vm(vm, _) => Watched::Vm(vm),
+            Goal::Merged(volume, ..) | Goal::Found(volume) => Watched::Volume(volume),
+            Goal::Drained(node) | Goal::NodeRemoved(node) => Watched::Node(node),
+            Goal::Run(plan, ..) => Watched::Plan(plan),
+            Goal::Same(call) => Watched::Call(call),
+        }
+    }
+}
+
+impl Call {
+    /// None while it has work left.
+    pub fn outcome(&self) -> Option<Result<(), Refusal>> {
+        if !self.goals.is_empty() {
+            return None;
+        }
+        Some(self.failure.clone().map_or(Ok(()), Err))
+    }
+
+    /// The VM whose CPUs it waits for.
+    pub fn vm_to_run(&self) -> Option<VmId> {
+        self.goals
+            .iter()
+            .find_map(|goal| if let Goal::Vm(vm, VmGoal::Running { .. }) = goal { Some(*vm) } else { None })
+    }
+
+    fn expect(&mut self, goal: Goal) {
+        if !self.goals.contains(&goal) {
+            self.goals.push(goal);
+        }
+    }
+
+    fn note(&mut self, note: Note) {
+        if !self.notes.contains(&note) {
+            self.notes.push(note);
+        }
+    }
+
+    fn warn(&mut self, message: String) {
+        self.note(Note::Warning(message.into()));
+    }
+
+    fn fail(&mut self, failure: Refusal) {
+        self.failure.get_or_insert(failure);
+    }
+}
+
+fn forgotten() -> Refusal {
+    Refusal::timed_out("its outcome is no longer recorded; see the object's status and events")
+}

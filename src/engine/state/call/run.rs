@@ -1,0 +1,176 @@
+//! Runs the verbs of a call, and deferred verbs when they are due.
+
+use super::deferred::{Deferred, check_no_deletion, defer, queue, set_queue};
+use super::settle::{advance, settle_calls};
+use super::{Call, Goal, Note, VmGoal, goals};
+use crate::machine::transaction::Transaction;
+use crate::vm::lifecycle::store_vm;
+use crate::vm::sleep;
+use crate::volume::named::settle::settle_volumes;
+use crate::{CallId, Command, Conditions, EventKind, Principal, Reply, Vm, VmId, VmVerb};
+use blixard_text::{Code, Refusal};
+
+/// Checks a command's permissions, and calls its handler.
+pub(crate) type Dispatch = fn(&mut Transaction<'_>, &Command) -> Result<Reply, Refusal>;
+
+impl Call {
+    /// Runs one of its commands.
+    pub(crate) fn run(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        command: &Command,
+        dispatch: Dispatch,
+    ) -> Result<Reply, Refusal> {
+        let Command::Vm { vm: id, verb, .. } = command else {
+            let reply = dispatch(tx, command)?;
+            self.follow(tx, command, &reply);
+            return Ok(reply);
+        };
+        let vm = tx.state.vms.get(*id).cloned();
+        let own_verbs =
+            |tx: &Transaction<'_>| queue(tx.state, *id).iter().filter(|waiting| waiting.call == tx.cx.call).count();
+        let deferred_before = own_verbs(tx);
+        let reply = match vm.filter(|vm| may_need_wake(vm, verb)) {
+            // EBUSY comes after the checks of rights and of input, so no mistake wakes the VM.
+            Some(vm) if rehearse(tx, command, dispatch).is_err_and(|refusal| refusal.code == Code::Busy) => {
+                check_no_deletion(tx.state, &vm)?;
+                if vm.is_asleep() {
+                    vm.check_wake(tx.state)?;
+                }
+                defer(tx, &vm, verb.clone())?;
+                Reply::Done
+            }
+            _ => dispatch(tx, command)?,
+        };
+        if own_verbs(tx) > deferred_before && !matches!(verb, VmVerb::ForceDelete { .. }) {
+            self.expect(Goal::Vm(*id, VmGoal::Deferred));
+        } else {
+            self.follow(tx, command, &reply);
+        }
+        Ok(reply)
+    }
+
+    /// Notes a command that repeats the `id=` of an earlier write.
+    pub(crate) fn repeat(&mut self, tx: &Transaction<'_>, earlier: Option<CallId>, reply: &Reply) {
+        match earlier {
+            Some(_) if earlier == tx.cx.call => {}
+            Some(id) => self.expect(Goal::Same(id)),
+            None => self.fail(Refusal::timed_out("its id= was first written to ctl, which records no outcome")),
+        }
+        if let Reply::Created(vm) = reply {
+            self.note(Note::Created(format!("vms/{vm}").into()));
+        }
+    }
+
+    /// Stores it after its last command.
+    pub(crate) fn finish(mut self, tx: &mut Transaction<'_>, id: CallId) {
+        for goal in self.goals.clone() {
+            if let Goal::Same(earlier) = goal
+                && let Some(earlier) = tx.state.calls.get(earlier)
+            {
+                earlier.notes.iter().for_each(|note| self.note(note.clone()));
+            }
+        }
+        advance(tx, id, &mut self, None);
+        tx.state.calls.add(id, self);
+    }
+
+    fn follow(&mut self, tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
+        // The same settings may have failed before, so the node applies them again.
+        if let Some(mut vm) = goals::vm_to_configure(tx.state, command).cloned()
+            && vm.run.device_round.is_none()
+        {
+            match vm.request_device_settings(tx.cx.seq) {
+                Ok(()) => store_vm(tx, vm, EventKind::Set),
+                Err(refusal) if vm.operations.last.device_error.is_some() => self.fail(refusal),
+                Err(_) => {}
+            }
+        }
+        settle_volumes(tx);
+        goals::add(self, tx.state, command, reply);
+    }
+}
+
+/// True if a sleep could be all that keeps the VM from taking the verb.
+fn may_need_wake(vm: &Vm, verb: &VmVerb) -> bool {
+    let has_other_work = vm.is_asleep() && !vm.operations.is_empty();
+    if has_other_work || !vm.is_in_sleep() && !vm.is_finishing_resume() {
+        return false;
+    }
+    match verb {
+        VmVerb::Start | VmVerb::Resume | VmVerb::Restart | VmVerb::Pause => true,
+        VmVerb::Revert { .. } | VmVerb::SnapshotMemory { .. } | VmVerb::Device(_) => true,
+        VmVerb::Set { changes, .. } => changes.mac.is_none(),
+        // A VM that is fully asleep takes these as it is.
+        VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.is_asleep(),
+        _ => false,
+    }
+}
+
+/// Tries a command on a copy of the state, because a refusal may leave a state half changed.
+fn rehearse(tx: &Transaction<'_>, command: &Command, dispatch: Dispatch) -> Result<Reply, Refusal> {
+    let mut state = tx.state.clone();
+    dispatch(&mut Transaction { state: &mut state, cx: &mut tx.cx.scratch(), by: tx.by, jobs_changed: 0 }, command)
+}
+
+/// Judges the calls that this command may have decided.
+pub(crate) fn after_command(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
+    // A report that was outdated decides nothing.
+    settle_calls(tx, Some(command).filter(|_| *reply != Reply::Unchanged));
+}
+
+/// Judges calls, and takes the next step of each VM's deferred verbs. Returns true if that has changed a VM.
+pub(crate) fn settle(tx: &mut Transaction<'_>, dispatch: Dispatch) -> bool {
+    let mut has_changed = settle_calls(tx, None);
+    for (id, queue) in &tx.state.calls.deferred.clone() {
+        let (Some(vm), Some((first, rest))) = (tx.state.vms.get(*id).cloned(), queue.split_first()) else {
+            set_queue(tx.state, *id, Vec::new());
+            continue;
+        };
+        if vm.is_asleep() && !first.is_deletion() && wake(tx, &vm) {
+            has_changed = true;
+        } else if first.is_due(&vm, tx.cx.now.millis()) {
+            // The verb must not line up behind those that came after it.
+            set_queue(tx.state, *id, Vec::new());
+            run_deferred(tx, &vm, first, dispatch);
+            set_queue(tx.state, *id, rest.to_vec());
+            tx.cx.changed_vms.insert(*id);
+            settle_calls(tx, None);
+            has_changed = true;
+        }
+    }
+    has_changed
+}
+
+fn wake(tx: &mut Transaction<'_>, vm: &Vm) -> bool {
+    sleep::wake(tx, vm.clone()).is_ok() && tx.state.vms.get(vm.id).is_some_and(|vm| !vm.is_asleep())
+}
+
+fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispatch: Dispatch) {
+    let by = Principal::User(deferred.user.clone());
+    let tx = &mut Transaction { state: outer.state, cx: outer.cx, by: &by, jobs_changed: outer.jobs_changed };
+    let command = Command::Vm { vm: vm.id, verb: deferred.verb.clone(), conditions: Conditions::default() };
+    tx.cx.actor = Some(deferred.user.as_str().into());
+    let outcome = rehearse(tx, &command, dispatch).and_then(|_| dispatch(tx, &command));
+    tx.cx.actor = None;
+    if let Err(refusal) = &outcome {
+        record_failure(tx, vm.id, refusal);
+    }
+    let Some(id) = deferred.call else { return };
+    let Some(mut call) = tx.state.calls.unfinished(id) else { return };
+    match outcome {
+        Ok(reply) => call.follow(tx, &command, &reply),
+        Err(refusal) => call.fail(refusal),
+    }
+    if matches!(deferred.verb, VmVerb::Stop { .. }) && vm.has_suspended_memory() {
+        call.warn(format!("{} did not wake to shut down, and is suspended; see its status", vm.display_name()));
+    }
+    tx.state.calls.store(id, call);
+}
+
+/// The caller may be gone, or may have written to `ctl`.
+fn record_failure(tx: &mut Transaction<'_>, id: VmId, refusal: &Refusal) {
+    if let Ok(vm) = tx.state.vms.existing(id) {
+        store_vm(tx, vm, EventKind::trouble(&format!("a deferred verb was refused: {refusal}")));
+    }
+}

@@ -1,0 +1,62 @@
+//! Changes of a spec that wait for the next boot. A sleeping VM takes the common ones without waking, and resumes with
+//! the values that it was saved with.
+
+use crate::rules::RULES_CALLS;
+use crate::{Allocation, State, Vm, VmSpec};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+impl Vm {
+    /// The attributes that its guest does not have yet.
+    pub fn next_start(&self, rules: u8) -> Option<String> {
+        if self.is_active() {
+            return self.run.started_spec.as_ref()?.pending_changes(&self.spec, rules);
+        }
+        self.resuming_spec()?.pending_changes(&self.spec, rules)
+    }
+
+    /// Like [`Vm::next_start`], without a disk that is growing now.
+    pub(crate) fn needs_restart_for(&self, rules: u8) -> Option<String> {
+        let Some(bytes) = self.disk_to_grow() else { return self.next_start(rules) };
+        VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }.pending_changes(&self.spec, rules)
+    }
+
+    /// The spec that its saved memory needs, if that is no longer its own.
+    pub(crate) fn resuming_spec(&self) -> Option<Arc<VmSpec>> {
+        let saved = &self.resume.as_ref().filter(|_| self.has_suspended_memory())?.memory.spec;
+        let spec = self.with_settings_of(saved);
+        spec.pending_changes(&self.spec, RULES_CALLS).is_some().then(|| spec.into())
+    }
+
+    /// The memory and CPUs of its next process.
+    pub(crate) fn size_at_start(&self) -> Allocation {
+        self.resuming_spec().as_ref().unwrap_or(&self.spec).size()
+    }
+
+    /// Refuses a change that its saved memory would not fit, unless the change can wait.
+    pub(crate) fn check_change_fits_memory(&self, state: &State) -> Result<(), Refusal> {
+        // A stop may have turned the sleep into a suspend since.
+        let has_waiting_change = state.vms.get(self.id).is_some_and(|stored| stored.resuming_spec().is_some());
+        let may_wait = state.rules() >= RULES_CALLS && (self.has_memory_of_sleep() || self.is_falling_asleep());
+        let saved = self.resume.as_ref().map(|resume| &*resume.memory).or(self.memory_being_saved());
+        match saved {
+            Some(saved) if may_wait || has_waiting_change => {
+                Vm { spec: self.with_settings_of(&saved.spec).into(), ..self.clone() }.check_fits_memory(state.rules())
+            }
+            _ => self.check_fits_memory(state.rules()),
+        }
+    }
+
+    /// Its spec, with the saved values of the attributes that can wait. The others decide which nodes can start it.
+    fn with_settings_of(&self, saved: &VmSpec) -> VmSpec {
+        let mut all_saved = VmSpec::clone(&self.spec);
+        VmSpec::ATTRIBUTES.copy_fixed_at_start(&mut all_saved, saved);
+        VmSpec {
+            image: if self.is_container() { all_saved.image } else { self.spec.image.clone() },
+            cpus: all_saved.cpus,
+            memory_bytes: all_saved.memory_bytes,
+            service: all_saved.service,
+            ..VmSpec::clone(&self.spec)
+        }
+    }
+}
