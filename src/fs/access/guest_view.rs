@@ -19,6 +19,7 @@ const VMS_FILES: &[&str] = &["new", "list", "json", "events"];
 const JOBS_FILES: &[&str] = &["new", "events"];
 const OWN_FILES: &[&str] = &[
     "ctl",
+    "call",
     "status",
     "state",
     "spec",

@@ -1,12 +1,12 @@
 //! The handles of files whose writes become commands: ctl files and clone files.
 
 use super::evicted::recall;
-use super::handles::{OpenContext, with_line_number};
+use super::handles::{OpenContext, submit_call, with_line_number};
 use super::reply_buffer::ReplyBuffer;
 use super::table::CloneFile;
 use super::text_files::TextHandle;
 use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
-use blixard_engine_state::{Command, Reply};
+use blixard_engine_state::{CallId, Command, Reply};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Refusal, attrs, typography};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ pub(super) struct CtlHandle {
 
 /// The parsed contents of a write to a ctl file.
 #[derive(Default)]
-struct CtlPlan {
+pub(super) struct CtlPlan {
     /// Each with its line number.
     commands: Vec<(usize, DeferredCommand)>,
     local_actions: Vec<LocalAction>,
@@ -29,20 +29,24 @@ impl CtlHandle {
     pub(super) fn new(text: TextHandle, verbs: &'static [Verb]) -> CtlHandle {
         CtlHandle { text, verbs }
     }
+}
 
-    /// Parses a write, or fails at the first bad line.
-    fn plan(&self, data: &[u8]) -> Result<CtlPlan, Refusal> {
-        if data.starts_with(verbs::USAGE_HEADER.as_bytes()) {
-            // Saving the file from an editor must not run every verb in the usage text.
-            return Err(Refusal::invalid("invalid text: this is the file's usage text; write only the verb"));
-        }
-        let lines = attrs::parse_lines(data)?;
-        let open = &self.text.open;
+pub(super) fn parse_verbs(data: &[u8]) -> Result<Vec<attrs::AttrLine>, Refusal> {
+    if data.starts_with(verbs::USAGE_HEADER.as_bytes()) {
+        // Saving the file from an editor must not run every verb in the usage text.
+        return Err(Refusal::invalid("invalid text: this is the file's usage text; write only the verb"));
+    }
+    attrs::parse_lines(data)
+}
+
+impl CtlPlan {
+    /// Fails at the first bad line.
+    pub(super) fn new(open: &OpenContext, verbs: &[Verb], lines: &[attrs::AttrLine]) -> Result<CtlPlan, Refusal> {
         let state = open.server.state();
         let request = open.request(&state);
         let mut plan = CtlPlan::default();
-        for line in &lines {
-            match parse_verb(self.verbs, &request, &line.attrs)
+        for line in lines {
+            match parse_verb(verbs, &request, &line.attrs)
                 .map_err(|r| with_line_number(typography::explain(r, &line.attrs), line.number, lines.len()))?
             {
                 ParsedLine::Command(command) => plan.commands.push((line.number, command)),
@@ -51,6 +55,15 @@ impl CtlHandle {
             }
         }
         Ok(plan)
+    }
+
+    /// Returns the call's id, unless there were only local actions.
+    pub(super) async fn run_as_call(self, open: &OpenContext) -> Result<Option<CallId>, Refusal> {
+        let mut call = None;
+        if !self.commands.is_empty() {
+            call = Some(submit_call(open, prepare(open, self.commands).await?).await?);
+        }
+        run_actions(open, self.local_actions).map(|()| call)
     }
 }
 
@@ -61,25 +74,31 @@ impl Handle for CtlHandle {
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let open = self.text.open.clone();
-        let CtlPlan { commands, local_actions } = match open.record_error(self.plan(&data)) {
+        let plan = parse_verbs(&data).and_then(|lines| CtlPlan::new(&open, self.verbs, &lines));
+        let CtlPlan { commands, local_actions } = match open.record_error(plan) {
             Ok(plan) => plan,
             Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        let run_actions = move |open: &OpenContext| {
-            open.record_error(local_actions.into_iter().try_for_each(|action| action())).map(|()| data.len())
-        };
         if commands.is_empty() {
-            return Completion::Now(run_actions(&open));
+            return Completion::Now(run_actions(&open, local_actions).map(|()| data.len()));
         }
         Completion::Later(Box::pin(async move {
-            let commands = open.record_error(build(commands).await)?;
-            for extension in open.server.extensions() {
-                open.record_error(extension.before_submit(&commands).await)?;
-            }
-            recall::submit(&open, commands).await?;
-            run_actions(&open)
+            recall::submit(&open, prepare(&open, commands).await?).await?;
+            run_actions(&open, local_actions).map(|()| data.len())
         }))
     }
+}
+
+fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -> Result<(), Refusal> {
+    open.record_error(actions.into_iter().try_for_each(|action| action()))
+}
+
+async fn prepare(open: &OpenContext, lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
+    let commands = open.record_error(build(lines).await)?;
+    for extension in open.server.extensions() {
+        open.record_error(extension.before_submit(&commands).await)?;
+    }
+    Ok(commands)
 }
 
 /// Builds the commands of a write in order, or fails at the first that cannot be built.

@@ -2,7 +2,7 @@
 
 use super::server::Server;
 use super::table::RequestContext;
-use blixard_engine_state::{Command, Principal, Reply, State};
+use blixard_engine_state::{CallId, Command, Principal, Reply, State};
 use blixard_fs_tree::{Caller, Completion, Handle, StreamRequest};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
@@ -76,6 +76,17 @@ pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> 
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     let outcome = open.server.engine().submit(open.principal(), commands).await;
     open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))
+}
+
+/// Like [`submit`], for a write whose outcome the cluster is to record.
+pub(super) async fn submit_call(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<CallId, Refusal> {
+    let (numbers, mut commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
+    commands.push(Command::Call);
+    let outcome = open.server.engine().submit(open.principal(), commands).await;
+    match open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))?.last() {
+        Some(Reply::Created(id)) => Ok(CallId(*id)),
+        _ => open.record_error(Err(Refusal::timed_out("the write was committed, but its outcome is unknown"))),
+    }
 }
 
 /// Adds the line of the refused command to an error, given the line numbers of all commands.

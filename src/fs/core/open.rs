@@ -1,5 +1,6 @@
 //! Opening a file: chooses the handle for its contents, and wraps it in the checks that all open files share.
 
+use super::call;
 use super::command_files::{CloneHandle, CtlHandle};
 use super::handles::{OpenContext, not_open_for};
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
@@ -73,6 +74,7 @@ fn open_unguarded(
         FileContent::Blob(blob) => (blob.open)(request, mode)?,
         FileContent::WriteOnly(open) => open(request, mode)?,
         FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
+        FileContent::Call(definition) => call::open(request, definition, mode)?,
         FileContent::Replaceable(definition) => replaceable::open(text(), definition, mode),
         FileContent::New(clone_file) => Arc::new(CloneHandle::new(OpenContext::of(request), clone_file, mode)),
         FileContent::Stream(stream, _)
@@ -82,7 +84,10 @@ fn open_unguarded(
     };
     // cp(1) seeks over the holes of a sparse file.
     let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));
-    let commands = matches!(file.content, FileContent::New(_) | FileContent::Ctl(_) | FileContent::Replaceable(_));
+    let commands = matches!(
+        file.content,
+        FileContent::New(_) | FileContent::Ctl(_) | FileContent::Call(_) | FileContent::Replaceable(_)
+    );
     Ok(OpenedFile { handle, stream, commands })
 }
 

@@ -182,6 +182,7 @@ fn file_stat(
     let finite = |text: &Bytes| (FileKind::File, text.len() as u64);
     let ((kind, size), version) = match &file.content {
         FileContent::New(_)
+        | FileContent::Call(_)
         | FileContent::Stream(..)
         | FileContent::AdminOnly(..)
         | FileContent::Restricted(_)

@@ -10,6 +10,7 @@ use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Command, ObjectKind, Permission, State};
 use blixard_fs_tree::{Caller, Handle, OpenMode};
 use blixard_text::Refusal;
+use blixard_text::attrs::{Attr, AttrLine};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
@@ -85,6 +86,7 @@ impl FileDef {
             FileContent::Blob(_) => blixard_fs_tree::FileKind::File,
             FileContent::WriteOnly(_) => blixard_fs_tree::FileKind::Stream,
             FileContent::New(_)
+            | FileContent::Call(_)
             | FileContent::Stream(..)
             | FileContent::AdminOnly(..)
             | FileContent::Restricted(_)
@@ -116,13 +118,32 @@ impl FileDef {
             FileContent::Export(_) => None,
             FileContent::Restricted(_) => Some(Permission::Control),
             FileContent::AdminOnly(_, true) => Some(Permission::Administer),
-            FileContent::Ctl(_) if in_object => Some(Permission::Use),
-            FileContent::Ctl(_) => Some(Permission::Administer),
+            FileContent::Ctl(_) | FileContent::Call(_) if in_object => Some(Permission::Use),
+            FileContent::Ctl(_) | FileContent::Call(_) => Some(Permission::Administer),
             FileContent::Replaceable(file) => Some(file.right),
             FileContent::New(file) => Some(file.right),
             FileContent::Blob(_) | FileContent::WriteOnly(_) => Some(Permission::Control),
             FileContent::Stream(_, right) => *right,
         }
+    }
+}
+
+pub(crate) struct CallFile {
+    pub(crate) verbs: &'static [Verb],
+    /// Completes a line where a default differs from that of `ctl`.
+    pub(crate) add_defaults: fn(&mut Vec<Attr>),
+    /// What to tell the writer of these accepted lines.
+    pub(crate) warning: fn(&RequestContext<'_>, &[AttrLine]) -> Option<String>,
+}
+
+impl CallFile {
+    pub(crate) const fn of(verbs: &'static [Verb]) -> CallFile {
+        CallFile { verbs, add_defaults: |_| (), warning: |_, _| None }
+    }
+
+    pub(crate) const fn numbered(&'static self, number: u8) -> FileDef {
+        let help = "write a verb of ctl, then read its outcome";
+        FileDef { number, name: "call", content: FileContent::Call(self), readers: Readers::ANYONE, help }
     }
 }
 
@@ -138,6 +159,8 @@ pub(crate) enum FileContent {
     NodeLocal(RenderFn),
     /// A ctl file: writes are verbs, reads return the usage.
     Ctl(&'static [Verb]),
+    /// Like `Ctl`, but reads after a write return its outcome.
+    Call(&'static CallFile),
     /// A text that can be read, replaced as a whole or appended to.
     Replaceable(&'static ReplaceableFile),
     /// A seekable file with its own handle, for users who may control the object. Nodes may read it.
@@ -185,7 +208,7 @@ pub(crate) struct CloneFile {
     pub(crate) right: Permission,
     /// Parses a line of attributes into a command. The open mode matters, because a client that reads the id back may
     /// go on to send input.
-    pub(crate) command: fn(&RequestContext<'_>, &[blixard_text::Attr], OpenMode) -> Result<Command, Refusal>,
+    pub(crate) command: fn(&RequestContext<'_>, &[Attr], OpenMode) -> Result<Command, Refusal>,
     /// The usage text, with the attributes and their defaults.
     pub(crate) usage: fn(&State) -> String,
 }

@@ -224,6 +224,7 @@ pub(super) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Byt
         FileContent::Ctl(verbs) => Ok(usage(verbs)),
         FileContent::Replaceable(definition) => Ok((definition.text)(request.state).into()),
         FileContent::New(_)
+        | FileContent::Call(_)
         | FileContent::Stream(..)
         | FileContent::AdminOnly(..)
         | FileContent::Restricted(_)

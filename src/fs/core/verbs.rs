@@ -130,7 +130,7 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     // A blocking write would hold up the file's other writers, because the kernel allows one at a time.
     if attrs.iter().any(|a| a.key == "wait") {
         return Err(Refusal::invalid(
-            "invalid wait=: a write does not wait; read the file `wait` after it, or use blixard write --wait",
+            "invalid wait=: a write does not wait; read the file `wait` after it, or use `call` or blixard write --wait",
         ));
     }
     let attributes = Attributes::new(attrs, verb.attributes, verb.name)?;

@@ -49,6 +49,8 @@ struct State {
     /// Writes in progress that may move the cursor. Meanwhile no fetch starts and no fetched data is delivered, because
     /// data from the new position would be delivered again when the write is repeated.
     seeks_in_progress: usize,
+    /// A file of replies has had no write. A read-ahead would put its usage text before the first reply.
+    awaits_write: bool,
 }
 
 enum Phase {
@@ -66,6 +68,7 @@ impl PollableFile {
             read_bytes: 1,
             seek: None,
             seeks_in_progress: 0,
+            awaits_write: kind == BlockingKind::Reply,
         });
         let (changed, closed) = (Notify::new(), CancellationToken::new());
         PollableFile(Arc::new(ReadAhead { handle, kind, runtime, state, changed, closed }))
@@ -74,6 +77,9 @@ impl PollableFile {
     /// Whether a read would return at once. `poller` is notified whenever that may have changed.
     pub(super) fn poll_readable(&self, poller: PollNotifier) -> bool {
         self.0.state().poller = Some(poller);
+        if self.0.state().awaits_write {
+            return true;
+        }
         self.0.fetch_if_idle();
         let state = self.0.state();
         matches!(state.phase, Phase::Ready(_)) && state.seeks_in_progress == 0
@@ -160,6 +166,14 @@ impl ReadAhead {
         }
     }
 
+    fn expect_reply(&self) {
+        let mut state = self.state();
+        let is_first_write = std::mem::take(&mut state.awaits_write);
+        if matches!(&state.phase, Phase::Ready(Ok(data)) if data.is_empty() || is_first_write) {
+            state.phase = Phase::Idle;
+        }
+    }
+
     fn cursor_moved(self: &Arc<Self>, write: Bytes) {
         let mut state = self.state();
         match state.phase {
@@ -175,7 +189,7 @@ impl ReadAhead {
     fn start_fetch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         state.phase = Phase::Fetching;
         let count = match self.kind {
-            BlockingKind::Cursor => BLOCK_BYTES as usize,
+            BlockingKind::Cursor | BlockingKind::Reply => BLOCK_BYTES as usize,
             // A close discards the fetched data, so take no more than the program is likely to read. The shell's `read`
             // then leaves the next line to the next open.
             BlockingKind::Pipe => state.read_bytes,
@@ -256,6 +270,10 @@ impl SeekInProgress {
     }
 
     fn finish(self, data: Bytes, written: Result<usize, Refusal>) -> Result<usize, Refusal> {
+        if self.0.kind == BlockingKind::Reply {
+            self.0.expect_reply();
+            return written;
+        }
         written.inspect(|_| self.0.cursor_moved(data))
     }
 }

@@ -1,15 +1,17 @@
 //! Reads and writes of the tree's files. Each request is one open, which lasts until its response ends.
 
 use super::auth::Access;
+use super::response::status_of;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use blixard_api::call::Outcome;
 use blixard_fs_tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -66,6 +68,9 @@ pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonbloc
     }
     access.session().record_received(data.len());
     let length = opened.handle.write(0, data.into()).resolve().await?;
+    if BlockingKind::of_stream(name) == Some(BlockingKind::Reply) {
+        return respond_with_outcome(contents(access, opened.handle)).await;
+    }
     if has_reply {
         return respond(contents(access, opened.handle), reply_type(name), is_blocking(file, name)).await;
     }
@@ -74,6 +79,18 @@ pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonbloc
         opened.handle.write(length as u64, Bytes::new()).resolve().await?;
     }
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// Waits for the whole reply of a `call`, because its last line decides the status.
+async fn respond_with_outcome(chunks: Chunks) -> Result<Response, Refusal> {
+    let reply = chunks.try_collect::<Vec<Bytes>>().await?.concat();
+    let status = match Outcome::of_reply(&String::from_utf8_lossy(&reply)) {
+        Some(Outcome::Done) => StatusCode::OK,
+        Some(Outcome::Failed { code, .. }) => status_of(code),
+        Some(Outcome::Unknown { .. }) => StatusCode::GATEWAY_TIMEOUT,
+        None => StatusCode::ACCEPTED,
+    };
+    Ok((status, [(CONTENT_TYPE, TEXT_TYPE)], reply).into_response())
 }
 
 pub(super) fn open(access: &Access, path: &str, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

@@ -40,7 +40,7 @@ impl From<Refusal> for HttpError {
     }
 }
 
-fn status_of(code: Code) -> StatusCode {
+pub(super) fn status_of(code: Code) -> StatusCode {
     match code {
         Code::Invalid | Code::IsDirectory | Code::BadFile => StatusCode::BAD_REQUEST,
         Code::Denied | Code::NotPermitted | Code::OverQuota => StatusCode::FORBIDDEN,

@@ -13,7 +13,7 @@ pub(super) use invitations::USAGE as NEW_USAGE;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::server::Server;
-use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
@@ -155,7 +155,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "blocks during a drain, then gives its schedule, or failed",
     },
+    CALL.numbered(17),
 ];
+
+static CALL: CallFile = CallFile::of(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::NODES,

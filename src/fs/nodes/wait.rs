@@ -2,7 +2,7 @@
 
 use crate::core::streams::{self, DELETED};
 use crate::core::table::RequestContext;
-use blixard_engine_state::{Node, NodeId, NodeScheduleState, State};
+use blixard_engine_state::{NodeId, NodeScheduleState};
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -14,18 +14,9 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         let Some(node) = state.nodes.get(NodeId(id)) else { return Some(DELETED.to_owned()) };
         if matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
             has_seen_drain.store(true, Ordering::Relaxed);
-            return is_stuck(state, node).then(|| "failed".to_owned());
+            return state.stall_of_drain(node).map(|_| "failed".to_owned());
         }
         let was_cancelled = node.schedule != NodeScheduleState::Drained && has_seen_drain.load(Ordering::Relaxed);
         Some(if was_cancelled { "failed".to_owned() } else { node.schedule.to_string() })
     })
-}
-
-/// Whether the drain has done what it can, and a VM still stays.
-fn is_stuck(state: &State, node: &Node) -> bool {
-    if node.lease.expired {
-        return true;
-    }
-    let is_busy = state.vms.on_node(node.id).any(|vm| !vm.operations.is_empty() || vm.is_resuming());
-    node.moving.is_none() && !is_busy && !state.drain_blockers(node).is_empty()
 }

@@ -8,7 +8,7 @@ pub(crate) use requests::{RESTORE_USAGE, SAVE_USAGE};
 use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
-use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
@@ -108,7 +108,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "the VM or volume that each of your backups is of, if it still exists",
     },
+    CALL.numbered(10),
 ];
+
+static CALL: CallFile = CallFile::of(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::PLANS,

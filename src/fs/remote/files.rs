@@ -55,6 +55,15 @@ struct RemoteFile {
     /// A write reopened the file, and the gap has not been reported to the reader.
     unreported_gap: AtomicBool,
     error_replay: ErrorReplay,
+    snapshot_call: Mutex<Option<SnapshotCall>>,
+}
+
+/// A guest's last write to a `call`, if that saves memory. A fork wakes in it, and has no such call on its host.
+#[derive(Clone)]
+enum SnapshotCall {
+    WrittenOn(Arc<RemoteSession>),
+    /// With the unread rest of the reply.
+    Woken(Bytes),
 }
 
 pub(super) struct RemoteHandle(Arc<RemoteFile>);
@@ -70,6 +79,10 @@ fn flags(mode: OpenMode) -> u32 {
         | flag_if(mode.truncate, open::TRUNCATE)
         | flag_if(mode.append, open::APPEND)
         | flag_if(mode.nonblock, open::NONBLOCK)
+}
+
+fn saves_memory(verb: &[u8]) -> bool {
+    verb.starts_with(b"snapshot ") && verb.split(u8::is_ascii_whitespace).any(|word| word == b"memory=yes")
 }
 
 fn gap_error() -> Refusal {
@@ -96,6 +109,7 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
         was_read,
         unreported_gap,
         error_replay,
+        snapshot_call: Mutex::default(),
     };
     Ok(OpenedFile { handle: Arc::new(RemoteHandle(Arc::new(open))), stream, commands: false })
 }
@@ -172,7 +186,7 @@ impl RemoteFile {
     async fn read(&self, offset: u64, count: u32) -> Result<Bytes, Refusal> {
         if self.stream {
             return match StreamRequest::decode(offset) {
-                StreamRequest::Next => self.read_stream(count).await,
+                StreamRequest::Next => self.read_next(count).await,
                 request => self.query(request, count).await,
             };
         }
@@ -191,6 +205,25 @@ impl RemoteFile {
         let session = self.shared.link.session().await?;
         let data = self.file_on(&session).ok_or_else(gap_error)?.read_some(request.encode(), count, None).await;
         data.map_err(|error| RemoteError::Client(error).into_refusal(RequestEffect::ReadOnly))
+    }
+
+    async fn read_next(&self, count: u32) -> Result<Bytes, Refusal> {
+        let call = self.snapshot_call.lock().clone();
+        let mut reply = match call {
+            None => return self.read_stream(count).await,
+            Some(SnapshotCall::Woken(rest)) => rest,
+            Some(SnapshotCall::WrittenOn(session)) => {
+                let file = self.current().file.clone();
+                match file.read_stream(0, count, None).await.map_err(RemoteError::Client) {
+                    Err(error) if error.is_connection_loss() && self.is_in_another_start(&session).await => {}
+                    read => return read.map_err(|error| error.into_refusal(RequestEffect::ReadOnly)),
+                }
+                Bytes::from_static(b"done\n")
+            }
+        };
+        let part = reply.split_to(reply.len().min(count as usize));
+        *self.snapshot_call.lock() = Some(SnapshotCall::Woken(reply));
+        Ok(part)
     }
 
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
@@ -247,9 +280,11 @@ impl RemoteFile {
 
     /// The guest may be frozen before it has the reply to its verb. If it then wakes in another start, the verb worked.
     async fn woke_from_snapshot(&self, lost: &RemoteSession, verb: &[u8]) -> bool {
-        self.is_guests(lost, &["ctl"])
-            && verb.starts_with(b"snapshot ")
-            && self.shared.link.next_session(lost).await.is_ok_and(|next| next.origin != lost.origin)
+        self.is_guests(lost, &["ctl", "call"]) && verb.starts_with(b"snapshot ") && self.is_in_another_start(lost).await
+    }
+
+    async fn is_in_another_start(&self, lost: &RemoteSession) -> bool {
+        self.shared.link.next_session(lost).await.is_ok_and(|next| next.origin != lost.origin)
     }
 
     /// Whether the server holds written data that it discards with the connection.
@@ -272,9 +307,13 @@ impl RemoteFile {
                     file
                 }
             };
+            *self.snapshot_call.lock() = None;
             match file.write(offset, data).await.map_err(RemoteError::Client) {
                 Err(error) if error.is_connection_loss() && self.woke_from_snapshot(&session, data).await => {}
                 written => written?,
+            }
+            if self.is_guests(&session, &["call"]) && saves_memory(data) {
+                *self.snapshot_call.lock() = Some(SnapshotCall::WrittenOn(session));
             }
             self.written.store(true, Ordering::SeqCst);
             self.mid_text.store(!self.stream && may_continue(data), Ordering::SeqCst);

@@ -251,6 +251,8 @@ pub enum BlockingKind {
     Cursor,
     /// A read may consume the data for all opens. Writes do not affect reads.
     Pipe,
+    /// Reads return the replies to the writes of this open, which must never be repeated.
+    Reply,
 }
 
 impl BlockingKind {
@@ -260,6 +262,7 @@ impl BlockingKind {
         match name {
             "events" | "wait" | "ready" | "get" | "work" => Some(BlockingKind::Cursor),
             "console" | "out" | "err" => Some(BlockingKind::Pipe),
+            "call" => Some(BlockingKind::Reply),
             _ => None,
         }
     }

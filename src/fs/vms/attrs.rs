@@ -19,6 +19,10 @@ pub(crate) const SETTABLE: &[&str] =
 /// The attributes of a line of `new` that creates a fork.
 const FORKING: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("fork").with("id").as_slice();
 
+/// The attributes of the verb `fork`.
+pub(super) const FORK_VERB: &[&str] =
+    VmSpec::ATTRIBUTES.settable_names().with("snapshot").with("version").with("id").as_slice();
+
 /// The usage text of `vms/new`.
 pub(crate) fn usage(state: &State) -> String {
     let images: Vec<&str> = state.images.iter().map(|image| image.name.as_str()).collect();
@@ -53,10 +57,20 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
 pub(super) fn fork(request: &RequestContext<'_>, attrs: &[Attr]) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, FORKING, "a fork")?;
     let (source, snapshot) = snapshot_path(request, attributes.text("fork").unwrap_or_default())?;
+    fork_command(source.id, snapshot, &attributes)
+}
+
+/// Parses the verb `fork`.
+pub(super) fn fork_verb(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let missing = || Refusal::invalid("invalid fork: snapshot= is missing; name one that was taken with memory=yes");
+    fork_command(VmId(request.object), attributes.text("snapshot").ok_or_else(missing)?, attributes)
+}
+
+fn fork_command(source: VmId, snapshot: &str, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let mut changes = Box::<SpecChanges>::default();
-    VmSpec::ATTRIBUTES.parse_given(&mut changes, attrs)?;
+    VmSpec::ATTRIBUTES.parse_given(&mut changes, attributes.all())?;
     let verb = VmVerb::Fork { snapshot: parse_name(snapshot)?, name: attributes.parsed("name", parse_name)?, changes };
-    Ok(Command::Vm { vm: source.id, verb, conditions: attributes.conditions()? })
+    Ok(Command::Vm { vm: source, verb, conditions: attributes.conditions()? })
 }
 
 /// Parses the verb `set`.

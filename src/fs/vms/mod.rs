@@ -25,7 +25,7 @@ pub(super) mod warning;
 use super::access::confinement::NEW_VM_FILE;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::usage;
@@ -34,7 +34,7 @@ use crate::denied;
 use blixard_engine::local::vm_disks::FirmwareState;
 use blixard_engine_state::{ActualState, DesiredState, HealthState, VmSpec};
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VmId, VmVerb};
-use blixard_text::{Refusal, duration};
+use blixard_text::{Attr, Refusal, duration, yes_no};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -268,7 +268,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "the VM does not sleep while its guest has this file open; needs tree=",
     },
+    CALL.numbered(40),
 ];
+
+static CALL: CallFile = CallFile { verbs: VERBS, add_defaults: wake_to_stop, warning: warning::after_verbs };
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::VMS,
@@ -332,8 +335,8 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "stop",
-        attributes: &["grace", "version", "id"],
-        help: "ask the guest to power off; kill it after the grace period",
+        attributes: &["grace", "version", "id", "wake"],
+        help: "ask the guest to power off; kill it after the grace period; without wake=yes, a sleeping VM is suspended",
         action: VerbAction::Command(stop),
     },
     Verb {
@@ -368,14 +371,9 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "delete",
-        attributes: &["version", "id", "volumes"],
-        help: "remove the VM and its disk, and with volumes=yes its volumes; fails while it is running",
-        action: VerbAction::Command(|request, attributes| {
-            match attributes.parsed("volumes", blixard_text::yes_no::parse)? {
-                Some(true) => verb(request, attributes, VmVerb::DeleteWithVolumes),
-                Some(false) | None => verb(request, attributes, VmVerb::Delete),
-            }
-        }),
+        attributes: &["version", "id", "volumes", "force"],
+        help: "remove the VM and its disk, and with volumes=yes its volumes; a running one needs force=yes",
+        action: VerbAction::Command(delete),
     },
     Verb {
         name: "set",
@@ -414,6 +412,14 @@ static VERBS: &[Verb] = &[
         attributes: &["snapshot", "name", "version", "id"],
         help: "create a stopped VM called name= whose disk is a copy of this one, or of snapshot=",
         action: VerbAction::Command(snapshots::clone),
+    },
+    Verb {
+        name: "fork",
+        attributes: attrs::FORK_VERB,
+        help: "create a running VM from a snapshot with memory; the other attributes are the new VM's",
+        action: VerbAction::Command(|request, attributes| {
+            publish::checked(request, attrs::fork_verb(request, attributes)?)
+        }),
     },
     Verb {
         name: "migrate",
@@ -493,7 +499,25 @@ fn stop(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
     if grace_ms.is_some_and(|ms| ms > max_ms) {
         return Err(Refusal::invalid(format!("invalid grace=: the limit is {}", duration::print(max_ms))));
     }
-    verb(request, attributes, VmVerb::Stop { grace_ms })
+    match attributes.parsed("wake", yes_no::parse)? {
+        Some(true) => verb(request, attributes, VmVerb::ShutDown { grace_ms }),
+        Some(false) | None => verb(request, attributes, VmVerb::Stop { grace_ms }),
+    }
+}
+
+/// In `call`, `stop` means `stop wake=yes`.
+fn wake_to_stop(line: &mut Vec<Attr>) {
+    if line.first().is_some_and(|verb| verb.key == "stop") && line.iter().all(|attr| attr.key != "wake") {
+        line.push(Attr { key: "wake".to_owned(), value: Some("yes".to_owned()), secret: false, column: 0 });
+    }
+}
+
+fn delete(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let with_volumes = attributes.parsed("volumes", yes_no::parse)?.unwrap_or_default();
+    if attributes.parsed("force", yes_no::parse)? == Some(true) {
+        return verb(request, attributes, VmVerb::ForceDelete { with_volumes });
+    }
+    verb(request, attributes, if with_volumes { VmVerb::DeleteWithVolumes } else { VmVerb::Delete })
 }
 
 fn log(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -7,7 +7,7 @@ pub(crate) use attrs::attribute_docs;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, json, streams};
 use super::vms::disk;
@@ -99,7 +99,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "looks for its files; empty unless they are gone",
     },
+    CALL.numbered(8),
 ];
+
+static CALL: CallFile = CallFile::of(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::VOLUMES,
