@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::values;
 use crate::kind_doc::KindDoc;
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_text::{Refusal, attrs::shown, duration, size, unknown, yes_no};
@@ -9,6 +10,9 @@ use serde_json::Value;
 
 /// The keys that also have the value of an attribute or a column.
 const SYNONYMS: [(&str, &str); 2] = [("address", "ip"), ("storage", "storage_name")];
+
+/// The attributes that a condition may also match by a part, as in `nic=back`, or by a status of the same name.
+const MATCHED_IN_PART: [&str; 6] = ["nic", "secret", "env", "check", "ssh-key", "expires"];
 
 pub struct Filter {
     conditions: Vec<Condition>,
@@ -20,9 +24,11 @@ struct Condition {
     /// The keys that may have its value.
     keys: Vec<String>,
     wanted: String,
+    /// What the attribute makes of `wanted`.
+    parsed: Vec<Value>,
+    is_duration: bool,
     /// The value of an object that has none.
     default: Option<String>,
-    parse_number: fn(&str) -> Result<u64, Refusal>,
     /// The kind has the key, or some object has had it.
     is_known: bool,
     /// The wanted value is not of the type that the key has.
@@ -66,7 +72,9 @@ impl Filter {
 }
 
 fn refused(name: &str, refusal: &Refusal) -> Refusal {
-    Refusal::invalid(format!("{}=: {refusal}", shown(name)))
+    let prefix = format!("{}=: ", shown(name));
+    // An attribute's parser may have named it already.
+    Refusal::invalid(format!("{prefix}{}", refusal.message.trim_start_matches(&prefix)))
 }
 
 impl Condition {
@@ -85,28 +93,54 @@ impl Condition {
             return Err(Refusal::invalid(format!("invalid value '{}': expected an IP address", shown(wanted))));
         }
         keywords.extend(attribute.iter().flat_map(AttributeDoc::keywords));
-        let is_duration = attribute.as_ref().is_some_and(|doc| doc.form == "DURATION");
+        let is_duration = attribute.as_ref().is_some_and(|doc| doc.form.starts_with("DURATION"));
         let mut keys = vec![key.clone(), format!("{key}s")];
         keys.extend(is_duration.then(|| format!("{key}_ms")));
         keys.extend(SYNONYMS.iter().filter(|(word, _)| *word == key).map(|(_, other)| (*other).to_owned()));
-        let condition = Condition {
+        let mut condition = Condition {
             name: name.to_owned(),
             keys,
             wanted: canonical(wanted, &keywords)?,
             default: attribute.as_ref().and_then(|doc| doc.default.clone()),
-            parse_number: if is_duration { parse_duration } else { size::parse },
+            parsed: Vec::new(),
+            is_duration,
             is_known,
             refusal: None,
         };
         // 0 stands for "off", and a size without a unit is the usual mistake.
         let bounds = attribute.and_then(|doc| doc.bounds).unwrap_or_default();
         if let Some((least, most)) = bounds.split_once(" to ")
-            && let [Ok(least), Ok(most), Ok(number @ 1..)] = [least, most, wanted].map(condition.parse_number)
+            && let [Ok(least), Ok(most), Ok(number @ 1..)] =
+                [least, most, wanted].map(|text| condition.parse_number(text))
             && !(least..=most).contains(&number)
         {
             return Err(Refusal::invalid(format!("invalid value '{}': the range is {bounds}", shown(wanted))));
         }
+        condition.parsed = condition.parse_as_attribute(kind)?;
         Ok(condition)
+    }
+
+    /// Empty for the values that only a condition can have.
+    fn parse_as_attribute(&self, kind: &KindDoc) -> Result<Vec<Value>, Refusal> {
+        let name = self.name.replace('_', "-");
+        let parse = |text| values::parse(kind.facts.noun, &name, text);
+        if let Ok(values) = parse(&self.wanted) {
+            return Ok(values);
+        }
+        let mut values = Vec::new();
+        for word in self.wanted.split(',') {
+            match parse(word) {
+                Ok(more) => values.extend(more),
+                Err(_) if self.is_default(word) => {}
+                Err(_) if MATCHED_IN_PART.contains(&&*name) || self.parse_number(word).is_ok() => return Ok(Vec::new()),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Ok(values)
+    }
+
+    fn parse_number(&self, text: &str) -> Result<u64, Refusal> {
+        if self.is_duration && text != "0" { duration::parse(text) } else { size::parse(text) }
     }
 
     fn holds(&mut self, object: &Value) -> bool {
@@ -114,17 +148,43 @@ impl Condition {
         let mut values =
             Vec::from_iter(self.keys.iter().filter_map(|key| parts.iter().flatten().find_map(|part| part.get(key))));
         self.is_known |= !values.is_empty();
+        // A VM's `nics` and `ssh_keys` hide the lists of the same names in its spec.
+        let lists = self.keys.iter().filter_map(|key| object.get("spec")?.get(key)).filter(|value| value.is_array());
+        if values.iter().copied().chain(lists).any(|value| self.equals_parsed(value)) {
+            return true;
+        }
         values.retain(|value| !value.is_null() && *value != "");
         if values.is_empty() {
             return self.wanted.split(',').chain([&*self.wanted]).any(|word| self.is_default(word));
         }
         let outcomes = values.iter().map(|value| self.equals(value, &self.wanted)).collect::<Result<Vec<_>, _>>();
-        outcomes.map_err(|refusal| self.refusal = Some(refusal)).is_ok_and(|outcomes| outcomes.contains(&true))
+        match outcomes {
+            Ok(outcomes) => outcomes.contains(&true),
+            // The attribute takes the value, as with `hardware=latest`.
+            Err(_) if !self.parsed.is_empty() => false,
+            Err(refusal) => {
+                self.refusal = Some(refusal);
+                false
+            }
+        }
+    }
+
+    fn equals_parsed(&self, value: &Value) -> bool {
+        match value {
+            _ if self.parsed.is_empty() => false,
+            Value::Array(items) => self.parsed.iter().all(|wanted| items.contains(wanted)),
+            // Plans and workspaces show durations as text.
+            Value::String(text) if self.is_duration => {
+                self.parse_number(text).is_ok_and(|ms| self.parsed.contains(&ms.into()))
+            }
+            _ => self.parsed.contains(value),
+        }
     }
 
     fn is_default(&self, word: &str) -> bool {
         let default = self.default.as_deref().unwrap_or_default();
-        let is_same_number = matches!([default, word].map(self.parse_number), [Ok(one), Ok(other)] if one == other);
+        let is_same_number =
+            matches!([default, word].map(|text| self.parse_number(text)), [Ok(one), Ok(other)] if one == other);
         word == default || is_same_number || matches!(word, "" | "no" | "none") || word == "0" && self.name == "disk"
     }
 
@@ -139,7 +199,7 @@ impl Condition {
             Value::Bool(flag) => yes_no::parse(wanted)? == *flag,
             Value::Number(_) if matches!(wanted, "no" | "none") => false,
             Value::Number(number) => {
-                let numbers = wanted.split(',').map(self.parse_number).collect::<Result<Vec<_>, _>>()?;
+                let numbers = wanted.split(',').map(|text| self.parse_number(text)).collect::<Result<Vec<_>, _>>()?;
                 number.as_u64().is_some_and(|number| numbers.contains(&number))
             }
             Value::String(text) => text == wanted || wanted.split(',').any(|word| text == word),
@@ -150,10 +210,6 @@ impl Condition {
             Value::Null => false,
         })
     }
-}
-
-fn parse_duration(text: &str) -> Result<u64, Refusal> {
-    if text == "0" { Ok(0) } else { duration::parse(text) }
 }
 
 /// The value as `json` spells it. Fails if it is none of the keywords, where a key has those.

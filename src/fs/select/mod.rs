@@ -3,6 +3,7 @@
 //! It reads a kind's `json` file as its caller, so a condition cannot reveal what that file hides.
 
 pub(crate) mod filter;
+mod values;
 
 use crate::access::open_quota::QuotaGuard;
 use crate::core::handles::OpenContext;

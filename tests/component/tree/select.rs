@@ -35,3 +35,36 @@ async fn a_confined_user_selects_only_their_vms() {
     assert_eq!(select(&cluster, 1003, "vms image=tiny").await.unwrap(), "2\n");
     assert!(select(&cluster, 1003, "nodes").await.is_err());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_selects_the_object_that_was_created_with_it() {
+    let cluster = Cluster::new().await;
+    cluster.create_vm("image=tiny hardware=0").await;
+    let vm = "mac=BC:24:11:AA:0B:01 ip=FD00:0::0:7 hardware=latest allow=80/tcp egress=API.Invalid \
+              nic=back,pool=default host=Shop.Invalid grace=120s";
+    for (directory, required, attributes, selected) in [
+        ("ipam", "name=six", "network=FD00:0::/64 gateway=FD00::0:1", "six\n"),
+        ("vms", "image=tiny pool=six", vm, "2\n"),
+        ("users", "name=con", "within=vms/2", "con\n"),
+        ("secrets", "name=key", "hosts=API.Invalid", "key\n"),
+        ("tofu", "name=prod", "keep-age=48h lock-lease=120m", "prod\n"),
+        ("backups", "name=all dir=/backups", "timeout=120m keep-zone=europe/berlin", "all\n"),
+        ("jobs", "cmd=true", "env=A=1", "1\n"),
+    ] {
+        cluster.write(&format!("{directory}/new"), &format!("{required} {attributes}")).await.unwrap();
+        for word in attributes.split(' ') {
+            assert_eq!(select(&cluster, 0, &format!("{directory} {word}")).await.unwrap(), selected, "{word}");
+        }
+    }
+    for (line, selected) in [
+        ("vms mac=02:00:00:00:00:01,BC:24:11:AA:0B:01", "2\n"),
+        ("vms mac=BC:24:11:AA:0B:02", ""),
+        ("vms allow=80/tcp,81/tcp", ""),
+        ("vms nic=back", "2\n"),
+        ("vms nic=front", ""),
+        ("nodes memory-ratio=123%", ""),
+    ] {
+        assert_eq!(select(&cluster, 0, line).await.unwrap(), selected, "{line}");
+    }
+    assert!(select(&cluster, 0, "vms mac=BC:24").await.unwrap_err().message.starts_with("mac=: invalid"));
+}

@@ -171,6 +171,14 @@ impl<S: Default, C: Default> Table<S, C> {
         object
     }
 
+    /// What [`Table::json`] has for an attribute that was given this text. None if the table does not parse it.
+    pub fn json_of(&self, name: &str, text: &str) -> Result<Option<Value>, Refusal> {
+        let Some((row, field)) = self.spec_fields().find(|(row, _)| row.name == name) else { return Ok(None) };
+        let mut spec = S::default();
+        field.parse(&mut spec, Word { name: row.name, text })?;
+        Ok(Some(field.json(&spec)).filter(|value| !value.is_null()))
+    }
+
     fn given_fields(&self) -> impl Iterator<Item = (&'static Attribute<S, C>, &'static dyn Field<C>)> {
         self.0.iter().filter_map(|row| Some((row, row.given_field()?)))
     }
