@@ -31,6 +31,8 @@ pub(super) struct Commands {
     /// These keep other lines of the kind from taking what this one names. They may fail.
     pub(super) claims: Vec<Command>,
     pub(super) first: Vec<Command>,
+    /// The commands are known to be allowed and to change nothing, so they need no rehearsal.
+    pub(super) is_unchanged: bool,
     /// These run after the first commands of all lines.
     pub(super) last: Vec<Command>,
     /// These give up what the object will not keep, and run if its other commands are refused. Two objects may each

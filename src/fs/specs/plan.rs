@@ -166,16 +166,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds the commands to the plan if they change the line's object.
-    fn run(&mut self, Item { kind, line, .. }: &Item<'_>, commands: &[Command]) -> Result<(), Refusal> {
+    fn run(&mut self, item: &Item<'_>, commands: &[Command]) -> Result<(), Refusal> {
+        let Item { kind, line, .. } = item;
         if commands.is_empty() {
+            return Ok(());
+        }
+        let set = self.document.set.as_ref().filter(|_| self.joins_set(kind, &line.name));
+        if item.commands.is_unchanged && set.is_none() {
             return Ok(());
         }
         let mut commands = commands.to_vec();
         let old = self.after.clone();
-        // An object that has moved to this file must not be pruned by its earlier one.
-        let joins = (kind.table.find)(&old, &line.name).is_none()
-            || set_of(&self.after, kind, &line.name).is_some_and(|set| Some(set) != self.set.as_deref());
-        let set = self.document.set.as_ref().filter(|_| joins);
         let member =
             |set: &String| Declaration::Member { set: set.clone(), kind: kind.table.entity, name: line.name.clone() };
         commands.extend(set.map(member).map(Command::Declare));
@@ -186,6 +187,12 @@ impl<'a> Planner<'a> {
             self.after = old;
         }
         Ok(())
+    }
+
+    fn joins_set(&self, kind: &Kind, name: &str) -> bool {
+        let is_new = (kind.table.find)(&self.after, name).is_none();
+        // An object that has moved to this file must not be pruned by its earlier one.
+        is_new || set_of(&self.after, kind, name).is_some_and(|set| Some(set) != self.set.as_deref())
     }
 
     /// The report's line, if the object has changed.

@@ -32,10 +32,11 @@ pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Comm
     let mut commands = Commands { claims: claims(&spec), ..Commands::default() };
     if let Some(old) = request.state.vms.named(&line.name) {
         keep_equivalents(request.state, old, &mut spec);
+        commands.is_unchanged = request.state.is_as_declared(&request.caller.user, old, &spec, line.value("owner"));
         commands.releases = releases(old, Some(&spec));
     }
     let owner = line.value("owner").map(str::to_owned);
-    commands.first.push(Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() }));
+    commands.first = vec![Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() })];
     Ok(commands)
 }
 

@@ -86,21 +86,7 @@ pub(crate) fn redefine(
     if given.pool() != old.spec.pool() || given.ip.is_some() {
         change_address(tx, &mut vm, Some(given.pool()), given.ip)?;
     }
-    let kept = &vm.spec;
-    let spec = Arc::new(VmSpec {
-        pool: kept.pool.clone(),
-        storage: given.storage.clone().or(kept.storage.clone()),
-        disk_bytes: given.disk_bytes.or(kept.disk_bytes),
-        firmware: given.firmware.or(kept.firmware),
-        hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
-        ejected: given.ejected.or(kept.ejected),
-        mac: given.mac.or(kept.mac),
-        // Unlike no value, `none` unmounts the tree in a running guest.
-        tree: given.tree.or(kept.tree.and(Some(TreeAccess::None))),
-        protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
-        volumes: Vec::new(),
-        ..given.clone()
-    });
+    let spec = Arc::new(redefined_spec(&vm.spec, given));
     let new_owner = owner.filter(|owner| **owner != *old.owner);
     let has_volumes = given.volumes.iter().all(|name| tx.state.volumes.is_attached(name, old));
     if spec == old.spec && new_owner.is_none() && has_volumes && has_mounted_volumes(old) {
@@ -119,6 +105,39 @@ pub(crate) fn redefine(
     attach_mounts(tx, &mut vm)?;
     check_quota(tx.state, &vm, vm.usage())?;
     apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
+}
+
+fn redefined_spec(kept: &VmSpec, given: &VmSpec) -> VmSpec {
+    VmSpec {
+        pool: kept.pool.clone(),
+        storage: given.storage.clone().or(kept.storage.clone()),
+        disk_bytes: given.disk_bytes.or(kept.disk_bytes),
+        firmware: given.firmware.or(kept.firmware),
+        hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
+        ejected: given.ejected.or(kept.ejected),
+        mac: given.mac.or(kept.mac),
+        // Unlike no value, `none` unmounts the tree in a running guest.
+        tree: given.tree.or(kept.tree.and(Some(TreeAccess::None))),
+        protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
+        volumes: Vec::new(),
+        ..given.clone()
+    }
+}
+
+impl State {
+    /// True only if this user's declaration of the VM would be accepted and change nothing. It is much cheaper than a
+    /// rehearsal, to which it leaves the rarer cases.
+    pub fn is_as_declared(&self, user: &str, vm: &Vm, given: &VmSpec, owner: Option<&str>) -> bool {
+        let needed = if *vm.owner == *user { Permission::Create } else { Permission::Administer };
+        let is_allowed = self.may(user, AccessTarget::Cluster, needed)
+            && self.may(user, AccessTarget::Vm(vm.id), Permission::Control);
+        if !is_allowed || owner.unwrap_or(user) != &*vm.owner || vm.actual == ActualState::Deleting {
+            return false;
+        }
+        let keeps_address = given.pool() == vm.spec.pool() && (given.ip.is_none() || given.ip == vm.ip);
+        let keeps_disks = given.storage.is_none() && given.volumes.is_empty() && has_mounted_volumes(vm);
+        keeps_address && keeps_disks && redefined_spec(&vm.spec, given) == *vm.spec
+    }
 }
 
 fn has_mounted_volumes(vm: &Vm) -> bool {
