@@ -4,6 +4,7 @@ mod disks;
 mod expected;
 mod guest;
 mod operations;
+mod views;
 
 use super::fixture::{Node, images, simulated};
 use crate::support::releases;
