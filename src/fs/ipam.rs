@@ -6,11 +6,15 @@ use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta,
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
+use crate::core::views::{build, cell, owned};
+use blixard_api::view;
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
-use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
+use blixard_text::{
+    Attr, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339, yes_no,
+};
 use ipnetwork::IpNetwork;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -172,41 +176,64 @@ fn format_range((from, to): &(IpAddr, IpAddr)) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
-/// None if there are no items.
-fn comma_separated(items: impl Iterator<Item = String>) -> Option<String> {
-    Some(items.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty())
+fn view(state: &State, pool: &Pool) -> view::Pool {
+    let node_addresses = pool
+        .node_addresses()
+        .filter_map(|(node, address)| state.nodes.get(NodeId(node)).map(|node| format!("{}={address}", node.name)));
+    let services = state.pool_services(pool);
+    build!(view::Pool {
+        id: pool.id(),
+        name: pool.name().to_owned(),
+        network: pool.network().to_string(),
+        gateway: pool.gateway(),
+        reserved: pool.reserved().iter().map(format_range).collect(),
+        size: pool.size(),
+        used: pool.leases().len() as u64,
+        quarantined: pool.quarantined() as u64,
+        changed: rfc3339(pool.changed().millis()),
+        dhcp: services.dhcp,
+        dns: services.dns,
+        nat: services.nat,
+        anti_spoofing: services.anti_spoofing,
+        isolate_pools: services.isolate_pools,
+        isolate_host: services.isolate_host,
+        egress_names: services.egress_names,
+        overlay: pool.attachment() == Attachment::Overlay,
+        bridge: owned(pool.settings().bridge()),
+        vlan: pool.settings().vlan,
+        mtu: pool.mtu().unwrap_or(ETHERNET_MTU).into(),
+        nameservers: pool.nameservers().to_vec(),
+        node_addresses: node_addresses.collect(),
+        users: pool.settings().users().to_vec(),
+    })
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let pool = pool(request)?;
-    let node_addresses = pool.node_addresses().filter_map(|(node, address)| {
-        request.state.nodes.get(NodeId(node)).map(|node| format!("{}={address}", node.name))
-    });
-    let services = request.state.pool_services(pool);
+    let view = view(request.state, pool(request)?);
     let text = KeyValues::new()
-        .line("id", pool.id())
-        .line("name", pool.name())
-        .line("network", pool.network())
-        .optional_line("gateway", pool.gateway())
-        .optional_line("reserved", comma_separated(pool.reserved().iter().map(format_range)))
-        .line("size", pool.size())
-        .line("used", pool.leases().len())
-        .line("quarantined", pool.quarantined())
-        .line("changed", rfc3339(pool.changed().millis()))
-        .line("dhcp", yes_no::print(services.dhcp))
-        .line("dns", yes_no::print(services.dns))
-        .line("nat", yes_no::print(services.nat))
-        .line("anti-spoofing", yes_no::print(services.anti_spoofing))
-        .line("isolate-pools", yes_no::print(services.isolate_pools))
-        .line("isolate-host", yes_no::print(services.isolate_host))
-        .line("egress-names", yes_no::print(services.egress_names))
-        .line("overlay", yes_no::print(pool.attachment() == Attachment::Overlay))
-        .optional_line("bridge", pool.settings().bridge())
-        .optional_line("vlan", pool.settings().vlan)
-        .line("mtu", pool.mtu().unwrap_or(ETHERNET_MTU))
-        .optional_line("nameservers", comma_separated(pool.nameservers().iter().map(ToString::to_string)))
-        .optional_line("node-addresses", comma_separated(node_addresses))
-        .optional_line("users", comma_separated(pool.settings().users().iter().cloned()));
+        .line("id", view.id)
+        .line("name", view.name)
+        .line("network", view.network)
+        .optional_line("gateway", view.gateway)
+        .optional_line("reserved", comma_list::print_any(&view.reserved))
+        .line("size", view.size)
+        .line("used", view.used)
+        .line("quarantined", view.quarantined)
+        .line("changed", view.changed)
+        .line("dhcp", yes_no::print(view.dhcp))
+        .line("dns", yes_no::print(view.dns))
+        .line("nat", yes_no::print(view.nat))
+        .line("anti-spoofing", yes_no::print(view.anti_spoofing))
+        .line("isolate-pools", yes_no::print(view.isolate_pools))
+        .line("isolate-host", yes_no::print(view.isolate_host))
+        .line("egress-names", yes_no::print(view.egress_names))
+        .line("overlay", yes_no::print(view.overlay))
+        .optional_line("bridge", view.bridge)
+        .optional_line("vlan", view.vlan)
+        .line("mtu", view.mtu)
+        .optional_line("nameservers", comma_list::print_any(&view.nameservers))
+        .optional_line("node-addresses", comma_list::print_any(&view.node_addresses))
+        .optional_line("users", comma_list::print_any(&view.users));
     Ok(text.print())
 }
 
@@ -214,7 +241,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn spec(pool: &Pool) -> String {
     let network = pool.network();
     let gateway = pool.gateway().map(|address| format!(" gateway={address}")).unwrap_or_default();
-    let addresses = match comma_separated(pool.reserved().iter().map(format_range)) {
+    let addresses = match comma_list::print_any(&Vec::from_iter(pool.reserved().iter().map(format_range))) {
         Some(ranges) => format!(" reserved={ranges}"),
         None if pool.settings().bridge.is_some() => format!(" range={}-{}", network.network(), network.broadcast()),
         None => String::new(),
@@ -235,14 +262,15 @@ fn leases(request: &RequestContext<'_>) -> Result<String, Refusal> {
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "network", "gateway", "used", "quarantined", "size"]);
     for pool in request.state.ipam.pools() {
+        let view = view(request.state, pool);
         table.row([
-            pool.name().to_owned(),
-            pool.id().to_string(),
-            pool.network().to_string(),
-            pool.gateway().map(|g| g.to_string()).unwrap_or_default(),
-            pool.leases().len().to_string(),
-            pool.quarantined().to_string(),
-            pool.size().to_string(),
+            view.name,
+            view.id.to_string(),
+            view.network,
+            cell(view.gateway),
+            view.used.to_string(),
+            view.quarantined.to_string(),
+            view.size.to_string(),
         ]);
     }
     Ok(table.print())
@@ -324,12 +352,5 @@ pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        strings: "gateway bridge",
-        numbers: "id size used quarantined mtu vlan",
-        flags: "dhcp dns nat anti-spoofing isolate-pools isolate-host egress-names overlay",
-        lists: "reserved nameservers node-addresses users",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request.state, pool(request)?)))
 }

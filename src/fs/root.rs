@@ -10,14 +10,15 @@ use super::{
     vms, volumes,
 };
 use crate::core::json;
+use crate::core::views::{build, keyword, owned};
+use blixard_api::view;
 use blixard_engine_log::Role;
 use blixard_engine_state::ingress::parse_host;
 use blixard_engine_state::network::parse_network;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
 };
-use blixard_text::comma_list;
-use blixard_text::{Refusal, duration, kv::KeyValues, size, time::rfc3339, yes_no};
+use blixard_text::{Refusal, comma_list, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 use ipnetwork::IpNetwork;
 
 pub(super) static LAYOUT: Layout = Layout {
@@ -314,7 +315,7 @@ fn version(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .print())
 }
 
-fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
     let state = request.state;
     let up = state.nodes.iter().filter(|n| n.is_live()).count();
     let health = request.server.engine().health();
@@ -322,47 +323,98 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let voters = state.nodes.voters().count();
     // Lease renewals are log entries, so the newest entry is always recent while commits are arriving.
     let age_s = request.server.engine().age().as_secs();
-    let text = KeyValues::new()
-        .line("cluster", state.cluster().unwrap_or("-"))
-        .optional_line("node", state.nodes.get(request.server.node()).map(|n| n.name.as_str()))
-        .line("seq", state.seq())
-        .optional_line("state-hash", request.server.engine().digest_of(state.seq()))
-        .line("time", rfc3339(state.now().millis()))
-        .line("nodes", format!("{up} up of {}", state.nodes.iter().len()))
-        .line("health", nodes::health::summary(state, health.quorum))
-        .line("nodes-degraded", nodes::health::count(state, HealthState::Degraded))
-        .line("nodes-unhealthy", nodes::health::count(state, HealthState::Unhealthy))
-        .line("voters", voters)
-        .line("raft-voters", health.voters)
-        .line("leader", leader.map_or("-", |node| node.name.as_str()))
-        .line("quorum", if health.quorum { "yes" } else { "no" })
-        .optional_line("age", (!health.quorum).then(|| duration::print(age_s * 1_000)))
-        .optional_line("disk-full", request.server.engine().disk_full_reason())
-        .optional_line("warning", (voters > 1 && voters.is_multiple_of(2)).then_some(EVEN_VOTERS_WARNING))
-        .optional_line("warning", request.server.certificate_warning())
-        .optional_line("warning", (!state.settings().private).then_some(NOT_PRIVATE_WARNING))
-        .line("vms", state.vms.iter().len())
-        .line("vms-running", state.vms.count_in(ActualState::Running))
-        .line("vms-failed", state.vms.count_in(ActualState::Failed))
-        .line("vms-degraded", state.vms.count_in_health(HealthState::Degraded))
-        .line("vms-unhealthy", state.vms.count_in_health(HealthState::Unhealthy))
-        .line("vms-node-lost", state.count_on_lost_nodes())
-        .line("storage-degraded", state.degraded_storages())
-        .line("backups-failed", state.plans.failed_count())
-        .optional_line("health-reason", nodes::health::reason(request))
-        .optional_line("simulated-nodes", simulated_nodes(state))
-        .line("images", state.images.iter().len())
-        .line("jobs", state.jobs.count())
-        .line("rules", state.rules())
-        .line("network-services", yes_no::print(state.settings().network_services))
-        .line("private", yes_no::print(state.settings().private))
-        .line("restrict-low-ports", yes_no::print(state.settings().restrict_low_ports))
-        .line("history-keep", duration::print(state.settings().history_keep_ms()))
-        .line("history-size", size::print(state.settings().history_size_bytes()))
-        .line("resident-jobs", state.settings().resident_jobs())
-        .optional_line("egress-private", comma_list::print_any(&state.settings().egress_private))
-        .optional_line("domain", state.settings().domain.as_deref())
-        .optional_line("acme", state.settings().acme.as_deref());
+    let settings = state.settings();
+    let warnings = [
+        (voters > 1 && voters.is_multiple_of(2)).then(|| EVEN_VOTERS_WARNING.to_owned()),
+        request.server.certificate_warning(),
+        (!settings.private).then(|| NOT_PRIVATE_WARNING.to_owned()),
+    ];
+    build!(view::ClusterStatus {
+        cluster: owned(state.cluster()),
+        node: state.nodes.get(request.server.node()).map(|node| node.name.clone()),
+        seq: state.seq(),
+        state_hash: owned(request.server.engine().digest_of(state.seq())),
+        time: rfc3339(state.now().millis()),
+        nodes: format!("{up} up of {}", state.nodes.iter().len()),
+        health: keyword(nodes::health::summary(state, health.quorum)),
+        nodes_degraded: nodes::health::count(state, HealthState::Degraded) as u64,
+        nodes_unhealthy: nodes::health::count(state, HealthState::Unhealthy) as u64,
+        voters: voters as u64,
+        raft_voters: health.voters as u64,
+        leader: leader.map(|node| node.name.clone()),
+        quorum: health.quorum,
+        age: (!health.quorum).then(|| duration::print(age_s * 1_000)),
+        disk_full: owned(request.server.engine().disk_full_reason()),
+        warnings: warnings.into_iter().flatten().collect(),
+        vms: state.vms.iter().len() as u64,
+        vms_running: state.vms.count_in(ActualState::Running) as u64,
+        vms_failed: state.vms.count_in(ActualState::Failed) as u64,
+        vms_degraded: state.vms.count_in_health(HealthState::Degraded) as u64,
+        vms_unhealthy: state.vms.count_in_health(HealthState::Unhealthy) as u64,
+        vms_node_lost: state.count_on_lost_nodes() as u64,
+        storage_degraded: state.degraded_storages() as u64,
+        backups_failed: state.plans.failed_count() as u64,
+        health_reason: nodes::health::reason(request),
+        simulated_nodes: simulated_nodes(state),
+        images: state.images.iter().len() as u64,
+        jobs: state.jobs.count() as u64,
+        rules: state.rules(),
+        network_services: settings.network_services,
+        private: settings.private,
+        restrict_low_ports: settings.restrict_low_ports,
+        history_keep: duration::print(settings.history_keep_ms()),
+        history_size: size::print(settings.history_size_bytes()),
+        resident_jobs: settings.resident_jobs().to_string(),
+        egress_private: comma_list::print_any(&settings.egress_private),
+        domain: owned(settings.domain.as_deref()),
+        acme: owned(settings.acme.as_deref()),
+    })
+}
+
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let view = view(request);
+    let mut text = KeyValues::new()
+        .line("cluster", view.cluster.as_deref().unwrap_or("-"))
+        .optional_line("node", view.node)
+        .line("seq", view.seq)
+        .optional_line("state-hash", view.state_hash)
+        .line("time", view.time)
+        .line("nodes", view.nodes)
+        .line("health", view.health)
+        .line("nodes-degraded", view.nodes_degraded)
+        .line("nodes-unhealthy", view.nodes_unhealthy)
+        .line("voters", view.voters)
+        .line("raft-voters", view.raft_voters)
+        .line("leader", view.leader.as_deref().unwrap_or("-"))
+        .line("quorum", yes_no::print(view.quorum))
+        .optional_line("age", view.age)
+        .optional_line("disk-full", view.disk_full);
+    for warning in view.warnings {
+        text = text.line("warning", warning);
+    }
+    let text = text
+        .line("vms", view.vms)
+        .line("vms-running", view.vms_running)
+        .line("vms-failed", view.vms_failed)
+        .line("vms-degraded", view.vms_degraded)
+        .line("vms-unhealthy", view.vms_unhealthy)
+        .line("vms-node-lost", view.vms_node_lost)
+        .line("storage-degraded", view.storage_degraded)
+        .line("backups-failed", view.backups_failed)
+        .optional_line("health-reason", view.health_reason)
+        .optional_line("simulated-nodes", view.simulated_nodes)
+        .line("images", view.images)
+        .line("jobs", view.jobs)
+        .line("rules", view.rules)
+        .line("network-services", yes_no::print(view.network_services))
+        .line("private", yes_no::print(view.private))
+        .line("restrict-low-ports", yes_no::print(view.restrict_low_ports))
+        .line("history-keep", view.history_keep)
+        .line("history-size", view.history_size)
+        .line("resident-jobs", view.resident_jobs)
+        .optional_line("egress-private", view.egress_private)
+        .optional_line("domain", view.domain)
+        .optional_line("acme", view.acme);
     Ok(text.print())
 }
 
@@ -406,19 +458,17 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
         return Ok(text.print());
     }
     // A confined user has no `/status`, and needs these lines of it to follow `/events`.
-    let is_shown = |line: &&str| matches!(line.split_once(' '), Some(("cluster" | "node" | "seq" | "quorum", _)));
-    Ok(text.print() + &String::from_iter(status(request)?.split_inclusive('\n').filter(is_shown)))
+    let view = view(request);
+    let text = text
+        .line("cluster", view.cluster.as_deref().unwrap_or("-"))
+        .optional_line("node", view.node)
+        .line("seq", view.seq)
+        .line("quorum", yes_no::print(view.quorum));
+    Ok(text.print())
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        numbers: "seq voters raft-voters vms vms-running vms-failed vms-degraded vms-unhealthy nodes-degraded \
-                  nodes-unhealthy images jobs rules storage-degraded backups-failed vms-node-lost",
-        flags: "quorum network-services private restrict-low-ports",
-        repeated: "warning",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request)))
 }
 
 #[cfg(test)]

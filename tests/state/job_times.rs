@@ -47,7 +47,7 @@ fn a_restore_keeps_the_time_at_which_a_dead_job_ended() {
         for state in [restored(&cluster.state, START_MS + 2 * HOUR_MS), cluster.state] {
             let ends: Vec<u64> = state.jobs.dead_letters("default").map(|job| job.ended().millis()).collect();
             assert_eq!(ends, [START_MS + HOUR_MS]);
-            assert!(state.queues.status(&state.jobs, "default").ends_with("dead 1\n"));
+            assert_eq!(state.jobs.count_dead_letters("default"), 1);
         }
     }
 }

@@ -834,13 +834,10 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
         cluster.job_report(slow, ended(ExitKind::TimedOut)).unwrap();
         cluster.advance(1);
     }
-    assert!(
-        cluster.state.queues.status(&cluster.state.jobs, "fast").contains("dead 2\n"),
-        "a job that always times out is a dead letter too"
-    );
+    assert_eq!(cluster.state.jobs.count_dead_letters("fast"), 2, "a job that always times out is a dead letter too");
     cluster.submit_ok(user("root"), queue_verb("fast", QueueVerb::Retry));
     assert_eq!((cluster.job_state(dead), cluster.job_state(slow)), (JobState::Assigned, JobState::Assigned));
-    assert!(cluster.state.queues.status(&cluster.state.jobs, "fast").contains("dead 0\n"));
+    assert_eq!(cluster.state.jobs.count_dead_letters("fast"), 0);
 }
 
 #[test]

@@ -192,16 +192,16 @@ fn idle_unconfigured_queues_are_dropped() {
 }
 
 #[test]
-fn status_shows_settings_and_counts() {
+fn each_queue_has_its_settings_and_counts() {
     let mut ready = ReadyQueues::default();
     set(&mut ready, "q", "running-max=9 per-user-max=3 per-second=50 weight=7 waiting-max=1000", 0);
     ready.pause("q", true, 0);
     push(&mut ready, 1, "q", "ann", 5, 0);
-    assert_eq!(
-        ready.status("q").print(),
-        "state paused\nwaiting 1\nrunning 0\nrunning-max 9\nper-user-max 3\nper-second 50\nweight 7\nwaiting-max 1000\n"
-    );
-    assert_eq!(ready.status("r").print(), "state open\nwaiting 0\nrunning 0\nweight 1\nwaiting-max 100000\n");
+    let limits =
+        |of: QueueSettings| (of.paused, of.running_max, of.per_user_max, of.per_second, of.weight, of.waiting_max);
+    assert_eq!(limits(ready.settings("q")), (true, Some(9), Some(3), Some(50), 7, 1000));
+    assert_eq!(limits(ready.settings("r")), (false, None, None, None, 1, 100_000));
+    assert_eq!([ready.counts("q"), ready.counts("r")], [(1, 0), (0, 0)]);
 }
 
 #[test]

@@ -20,7 +20,8 @@ pub struct Hook {
     pub secret: Option<String>,
     pub allow_private: bool,
     pub timeout_ms: u64,
-    pub attempts: u32,
+    /// None means no limit.
+    pub attempts: Option<u32>,
     /// Its circuit breaker: `open` or `closed`.
     pub breaker: String,
     pub backlog: u64,

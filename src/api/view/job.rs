@@ -12,7 +12,7 @@ pub struct Job {
     // In alphabetical order, as are the structs inside: the file has sorted keys, and sorting them would be slow.
     pub adapter: Option<String>,
     /// 0 before the first.
-    pub attempt: u32,
+    pub attempt: u64,
     pub changed: String,
     pub created: String,
     /// It is being stopped.
@@ -64,7 +64,7 @@ pub struct Job {
 pub struct JobRow {
     pub id: u64,
     pub state: JobState,
-    pub attempt: u32,
+    pub attempt: u64,
     pub node: Option<String>,
     pub owner: String,
     pub created: String,

@@ -18,7 +18,7 @@ pub struct Plan {
     pub next_verify: Option<String>,
     pub last_offsite: Option<String>,
     /// The number of backups in the off-site copy.
-    pub offsite_held: Option<u64>,
+    pub offsite_held: Option<u32>,
     /// Why the last run failed.
     pub error: Option<String>,
     pub verify_error: Option<String>,

@@ -7,7 +7,7 @@ use blixard_engine_state::State;
 use blixard_fs_tree::Caller;
 use blixard_text::columns::Table;
 use bytes::{Buf, Bytes, BytesMut};
-use serde_json::Value;
+use serde::Serialize;
 use std::sync::Arc;
 
 /// Listings of more objects than this take milliseconds to render, and are paged.
@@ -30,7 +30,24 @@ pub(crate) enum ListingFormat {
     /// A table with this heading. A column widens from the first page that needs it.
     Columns(&'static [&'static str], RowsAfter<Vec<String>>),
     /// A JSON array.
-    Json(RowsAfter<Value>),
+    Json(RowsAfter<Element>),
+}
+
+/// The text of one object in a JSON array. Its only constructor redacts it.
+pub(crate) struct Element(String);
+
+impl Element {
+    pub(crate) fn new(reader: Reader<'_>, view: &impl Serialize) -> Element {
+        // Serializing a view cannot fail.
+        if !reader.is_anonymous() {
+            return Element(serde_json::to_string(view).unwrap_or_default());
+        }
+        let mut public = serde_json::to_value(view).unwrap_or_default();
+        if let Some(object) = public.as_object_mut() {
+            object.retain(|key, _| is_public(key));
+        }
+        Element(public.to_string())
+    }
 }
 
 /// The start of a page, with all the state needed to render it.
@@ -73,12 +90,7 @@ impl Listing {
             }
             ListingFormat::Json(values) => {
                 let mut text = String::from(if cursor.after == 0 { "[" } else { "" });
-                for (number, mut value) in values(state, reader, cursor.after).take(objects_max) {
-                    if let Some(object) = value.as_object_mut().filter(|_| reader.is_anonymous()) {
-                        object.retain(|key, _| is_public(key));
-                    }
-                    // This is faster than `Display`, and cannot fail for a `Value`.
-                    let object = serde_json::to_string(&value).unwrap_or_default();
+                for (number, Element(object)) in values(state, reader, cursor.after).take(objects_max) {
                     text.extend([if cursor.after == 0 { "" } else { ",\n" }, &object]);
                     (cursor.after, objects) = (number, objects + 1);
                 }
@@ -158,7 +170,9 @@ mod tests {
     use proptest::prelude::*;
 
     const fn json<const COUNT: u64>() -> Listing {
-        let format = ListingFormat::Json(|_, _, after| Box::new((after + 1..=COUNT).map(|n| (n, n.into()))));
+        let format = ListingFormat::Json(|_, reader, after| {
+            Box::new((after + 1..=COUNT).map(move |n| (n, Element::new(reader, &n))))
+        });
         Listing { count: |_| COUNT as usize, format }
     }
 

@@ -34,4 +34,5 @@ pub(super) mod table;
 mod text_cache;
 mod text_files;
 pub(super) mod verbs;
+pub(crate) mod views;
 mod walk;

@@ -1,13 +1,15 @@
 //! The texts of `/hooks`. A URL may hold a token and an error may name the receiver, so both are for the hook's owner
 //! and admins, even if the cluster is not private.
 
+use crate::core::json;
 use crate::core::table::RequestContext;
+use crate::core::views::{build, cell, owned};
+use blixard_api::view;
 use blixard_engine_agent::message_id;
 use blixard_engine_state::hook::{Content, Hook, HookChanges};
 use blixard_engine_state::{AccessTarget, HookId, Permission, RaftId};
 use blixard_fs_tree::gone;
-use blixard_text::attrs::quote;
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
+use blixard_text::{Refusal, attrs::quote, columns::Table, kv::KeyValues, time::rfc3339};
 
 const HIDDEN: &str = "hidden";
 
@@ -39,28 +41,52 @@ fn oldest(hook: &Hook) -> Option<String> {
     hook.spool.get(hook.spool.cursor() + 1).map(|message| rfc3339(message.at.millis()))
 }
 
+fn view(request: &RequestContext<'_>, hook: &Hook) -> view::Hook {
+    build!(view::Hook {
+        id: hook.id.0,
+        name: owned(hook.name.as_deref()),
+        owner: hook.owner.to_string(),
+        state: hook.state_name().into(),
+        url: owned(private(request, hook, &hook.spec.url)),
+        events: hook.spec.events.to_vec(),
+        format: hook.spec.sent_format().to_string(),
+        secret: owned(secret(request, hook)),
+        allow_private: hook.spec.allow_private,
+        timeout_ms: hook.spec.timeout_ms,
+        attempts: hook.spec.attempts,
+        breaker: breaker(hook).to_owned(),
+        backlog: hook.backlog() as u64,
+        oldest: oldest(hook),
+        delivered: hook.spool.delivered(),
+        dead: hook.dead_count() as u64,
+        dropped: hook.spool.dropped(),
+        error: owned(error(request, hook)),
+        changed: rfc3339(hook.changed.millis()),
+    })
+}
+
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let hook = hook_of(request)?;
     let leader = request.server.engine().health().leader;
     let sender = leader.and_then(|raft| request.state.nodes.by_raft_id(RaftId(raft)));
+    let view = view(request, hook_of(request)?);
     let text = KeyValues::new()
-        .line("id", hook.id)
-        .line("name", hook.name.as_deref().unwrap_or("-"))
-        .line("owner", &hook.owner)
-        .line("state", hook.state_name())
-        .line("url", private(request, hook, &hook.spec.url).unwrap_or(HIDDEN))
-        .line("events", hook.spec.events.join(","))
-        .line("format", hook.spec.sent_format())
-        .line("secret", secret(request, hook).unwrap_or("-"))
+        .line("id", view.id)
+        .line("name", view.name.as_deref().unwrap_or("-"))
+        .line("owner", view.owner)
+        .line("state", view.state)
+        .line("url", view.url.as_deref().unwrap_or(HIDDEN))
+        .line("events", view.events.join(","))
+        .line("format", view.format)
+        .line("secret", view.secret.as_deref().unwrap_or("-"))
         .line("sender", sender.map_or("-", |node| node.name.as_str()))
-        .line("breaker", breaker(hook))
-        .line("backlog", hook.backlog())
-        .optional_line("oldest", oldest(hook))
-        .line("delivered", hook.spool.delivered())
-        .line("dead", hook.dead_count())
-        .line("dropped", hook.spool.dropped())
-        .optional_line("error", error(request, hook))
-        .line("changed", rfc3339(hook.changed.millis()));
+        .line("breaker", view.breaker)
+        .line("backlog", view.backlog)
+        .optional_line("oldest", view.oldest)
+        .line("delivered", view.delivered)
+        .line("dead", view.dead)
+        .line("dropped", view.dropped)
+        .optional_line("error", view.error)
+        .line("changed", view.changed);
     Ok(text.print())
 }
 
@@ -76,50 +102,26 @@ pub(super) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["id", "name", "owner", "state", "backlog", "dead", "events"]);
     for hook in request.state.hooks.iter() {
+        let view = view(request, hook);
         table.row([
-            hook.id.to_string(),
-            hook.name.as_deref().unwrap_or("-").to_owned(),
-            hook.owner.to_string(),
-            hook.state_name().to_owned(),
-            hook.backlog().to_string(),
-            hook.dead_count().to_string(),
-            hook.spec.events.join(","),
+            view.id.to_string(),
+            cell(view.name),
+            view.owner,
+            view.state.to_string(),
+            view.backlog.to_string(),
+            view.dead.to_string(),
+            view.events.join(","),
         ]);
     }
     Ok(table.print())
 }
 
-fn json_value(request: &RequestContext<'_>, hook: &Hook) -> serde_json::Value {
-    serde_json::json!({
-        "id": hook.id,
-        "name": hook.name,
-        "owner": hook.owner,
-        "state": hook.state_name(),
-        "url": private(request, hook, &hook.spec.url),
-        "events": hook.spec.events,
-        "format": hook.spec.sent_format().to_string(),
-        "secret": secret(request, hook),
-        "allow_private": hook.spec.allow_private,
-        "timeout_ms": hook.spec.timeout_ms,
-        "attempts": hook.spec.attempts,
-        "breaker": breaker(hook),
-        "backlog": hook.backlog(),
-        "oldest": oldest(hook),
-        "delivered": hook.spool.delivered(),
-        "dead": hook.dead_count(),
-        "dropped": hook.spool.dropped(),
-        "error": error(request, hook),
-        "changed": rfc3339(hook.changed.millis()),
-    })
-}
-
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", json_value(request, hook_of(request)?)))
+    Ok(json::print(&view(request, hook_of(request)?)))
 }
 
 pub(super) fn all_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let objects = request.state.hooks.iter().map(|hook| json_value(request, hook));
-    Ok(format!("{}\n", objects.collect::<serde_json::Value>()))
+    Ok(json::print(&Vec::from_iter(request.state.hooks.iter().map(|hook| view(request, hook)))))
 }
 
 /// `ID TIME TYPE SUBJECT ERROR`, oldest first.

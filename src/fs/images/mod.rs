@@ -13,11 +13,13 @@ use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestCon
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
+use crate::core::views::{build, cell, non_empty, owned, word_list};
+use blixard_api::view;
 use blixard_engine_state::image::Import;
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Image, ImageId, NodeId, ObjectKind, State};
 use blixard_fs_tree::{Handle, OpenMode};
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
+use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
@@ -165,77 +167,97 @@ fn image<'a>(request: &'a RequestContext<'_>) -> Result<&'a Image, Refusal> {
     by_id(request.state, request.object).ok_or_else(blixard_fs_tree::gone)
 }
 
-/// The comma-separated names of the nodes.
-fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
-    let names = nodes.filter_map(|id| state.nodes.get(*id)).map(|node| node.name.as_str());
-    names.collect::<Vec<_>>().join(",")
+fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> Vec<String> {
+    nodes.filter_map(|id| state.nodes.get(*id)).map(|node| node.name.clone()).collect()
+}
+
+fn view(request: &RequestContext<'_>, image: &Image) -> view::Image {
+    let state = request.state;
+    let disk = image.disk.as_ref();
+    let progress = request.server.image_store().and_then(|store| store.progress(image));
+    let mut view = build!(view::Image {
+        id: image.id.0,
+        name: image.name.clone(),
+        size: image.size_bytes,
+        sha256: non_empty(&image.sha256),
+        nodes: node_names(state, image.nodes.iter()),
+        other_files: node_names(state, image.mismatched.keys()),
+        damaged: node_names(state, image.damaged.iter()),
+        created: rfc3339(image.created.millis()),
+        changed: rfc3339(image.changed.millis()),
+        state: image.state_name().into(),
+        error: owned(image.failure()),
+        format: format(image),
+        virtual_size: disk.map(|disk| disk.virtual_bytes),
+        firmware: disk.filter(|_| !image.is_container()).map(|disk| disk.firmware.to_string()),
+        users: image.users.to_vec(),
+        received: progress.map(|progress| progress.received_bytes),
+        total: progress.and_then(|progress| progress.total_bytes),
+    });
+    if let Some(container) = &image.container {
+        view.digest = Some(container.digest.clone());
+        view.command = non_empty(&container.command);
+        view.ports = container.ports.to_vec();
+        view.volumes = container.volumes.to_vec();
+        view.health_check = word_list(&container.health_check);
+    }
+    if let Some(import) = &image.import {
+        view.owner = Some(import.owner.clone());
+        view.source = Some(import.request.source.to_string());
+        view.importing_on = import.is_active().then(|| cell(state.nodes.get(import.node).map(|node| &node.name)));
+    }
+    view
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let image = image(request)?;
-    let (disk, import) = (image.disk.as_ref(), image.import.as_ref());
-    let container = image.container.as_deref();
-    let importer = import.filter(|import| import.is_active()).map(|import| &import.node);
-    let progress = request.server.image_store().and_then(|store| store.progress(image));
+    let view = view(request, image(request)?);
     let text = KeyValues::new()
-        .line("id", image.id)
-        .line("name", &image.name)
-        .line("size", size::print(image.size_bytes))
-        .line("sha256", &image.sha256)
-        .line("nodes", node_names(request.state, image.nodes.iter()))
-        .optional_line(
-            "other-files",
-            Some(node_names(request.state, image.mismatched.keys())).filter(|names| !names.is_empty()),
-        )
-        .optional_line("damaged", (!image.damaged.is_empty()).then(|| node_names(request.state, image.damaged.iter())))
-        .line("created", rfc3339(image.created.millis()))
-        .line("changed", rfc3339(image.changed.millis()))
-        .line("state", image.state_name())
-        .optional_line("error", image.failure())
-        .optional_line("format", format(image))
-        .optional_line("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
-        .optional_line("firmware", disk.filter(|_| !image.is_container()).map(|disk| disk.firmware))
-        .optional_line("digest", container.map(|info| &info.digest))
-        .optional_line("command", container.map(|info| &info.command).filter(|text| !text.is_empty()))
-        .optional_line("ports", container.and_then(|info| joined(&info.ports, ",")))
-        .optional_line("volumes", container.and_then(|info| joined(&info.volumes, ",")))
-        .optional_line("health-check", container.and_then(|info| joined(&info.health_check, " ")))
-        .optional_line("owner", import.map(|import| &import.owner))
-        .optional_line("users", (!image.users.is_empty()).then(|| image.users.join(",")))
-        .optional_line("source", import.map(|import| &import.request.source))
-        .optional_line("importing-on", importer.map(|node| node_names(request.state, std::iter::once(node))))
-        .optional_line("received", progress.map(|progress| progress.received_bytes))
-        .optional_line("total", progress.and_then(|progress| progress.total_bytes));
+        .line("id", view.id)
+        .line("name", view.name)
+        .line("size", size::print(view.size))
+        .line("sha256", view.sha256.unwrap_or_default())
+        .line("nodes", view.nodes.join(","))
+        .optional_line("other-files", comma_list::print_any(&view.other_files))
+        .optional_line("damaged", comma_list::print_any(&view.damaged))
+        .line("created", view.created)
+        .line("changed", view.changed)
+        .line("state", view.state)
+        .optional_line("error", view.error)
+        .optional_line("format", view.format)
+        .optional_line("virtual-size", view.virtual_size.map(size::print))
+        .optional_line("firmware", view.firmware)
+        .optional_line("digest", view.digest)
+        .optional_line("command", view.command)
+        .optional_line("ports", comma_list::print_any(&view.ports))
+        .optional_line("volumes", comma_list::print_any(&view.volumes))
+        .optional_line("health-check", view.health_check)
+        .optional_line("owner", view.owner)
+        .optional_line("users", comma_list::print_any(&view.users))
+        .optional_line("source", view.source)
+        .optional_line("importing-on", view.importing_on)
+        .optional_line("received", view.received)
+        .optional_line("total", view.total);
     Ok(text.print())
-}
-
-fn joined(items: &[String], separator: &str) -> Option<String> {
-    (!items.is_empty()).then(|| items.join(separator))
 }
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "size", "nodes", "sha256", "state", "format", "owner"]);
     for image in request.state.images.iter() {
+        let view = view(request, image);
         table.row([
-            image.name.clone(),
-            image.id.to_string(),
-            size::print(image.size_bytes),
-            node_names(request.state, image.nodes.iter()),
-            image.sha256.clone(),
-            image.state_name().to_owned(),
-            format(image).unwrap_or_default(),
-            image.import.as_ref().map(|import| import.owner.clone()).unwrap_or_default(),
+            view.name,
+            view.id.to_string(),
+            size::print(view.size),
+            view.nodes.join(","),
+            cell(view.sha256),
+            view.state.to_string(),
+            cell(view.format),
+            cell(view.owner),
         ]);
     }
     Ok(table.print())
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        strings: "format owner error",
-        numbers: "id size virtual-size received total",
-        lists: "nodes other-files damaged users ports volumes",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request, image(request)?)))
 }

@@ -6,10 +6,12 @@ use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Verb, VerbAction};
+use crate::core::views::{build, strings};
+use blixard_api::view;
 use blixard_engine_state::job::adapters::isolations_of;
 use blixard_engine_state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
 use blixard_fs_tree::gone;
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
+use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339, yes_no};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -104,55 +106,51 @@ fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refu
     Ok(Command::Adapter { name: record(request)?.name.to_string(), verb })
 }
 
-/// The comma-separated names of the nodes that match `predicate`.
-fn node_names(state: &State, predicate: impl Fn(&Node) -> bool) -> String {
-    let names: Vec<&str> = state.nodes.iter().filter(|node| predicate(node)).map(|node| node.name.as_str()).collect();
-    names.join(",")
+fn node_names(state: &State, predicate: impl Fn(&Node) -> bool) -> Vec<String> {
+    state.nodes.iter().filter(|node| predicate(node)).map(|node| node.name.clone()).collect()
 }
 
-fn nodes_offering(state: &State, adapter: &str) -> String {
-    node_names(state, |node| node.offers.adapters.iter().any(|name| name == adapter))
+fn view(state: &State, record: &AdapterRecord) -> view::Adapter {
+    let mut view = build!(view::Adapter {
+        name: record.name.to_string(),
+        enabled: !record.disabled,
+        isolation: strings(isolations_of(&record.name)),
+        nodes: node_names(state, |node| node.offers.adapters.iter().any(|name| **name == *record.name)),
+        disabled_on: node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *record.name)),
+        running: state.jobs.count_running_with(&record.name) as u64,
+    });
+    for node in state.nodes.iter() {
+        for broken in node.offers.broken.iter().filter(|broken| *broken.adapter == *record.name) {
+            view.broken.push(format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.reason));
+        }
+    }
+    view
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let (record, state) = (record(request)?, request.state);
-    let non_empty = |names: String| Some(names).filter(|names| !names.is_empty());
-    let isolations: Vec<String> = isolations_of(&record.name).map(|isolation| isolation.to_string()).collect();
-    let text = KeyValues::new()
-        .line("name", &record.name)
-        .line("enabled", if record.disabled { "no" } else { "yes" })
-        .optional_line("isolation", non_empty(isolations.join(",")))
-        .optional_line("nodes", non_empty(nodes_offering(state, &record.name)))
-        .optional_line(
-            "disabled-on",
-            non_empty(node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *record.name))),
-        )
-        .line("running", state.jobs.count_running_with(&record.name));
-    let broken = state.nodes.iter().flat_map(|node| node.offers.broken.iter().map(move |broken| (node, broken)));
-    let broken = broken.filter(|(_, broken)| *broken.adapter == *record.name);
-    let text = broken.fold(text, |text, (node, broken)| {
-        text.line("broken", format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.reason))
-    });
+    let view = view(request.state, record(request)?);
+    let mut text = KeyValues::new()
+        .line("name", view.name)
+        .line("enabled", yes_no::print(view.enabled))
+        .optional_line("isolation", comma_list::print_any(&view.isolation))
+        .optional_line("nodes", comma_list::print_any(&view.nodes))
+        .optional_line("disabled-on", comma_list::print_any(&view.disabled_on))
+        .line("running", view.running);
+    for message in view.broken {
+        text = text.line("broken", message);
+    }
     Ok(text.print())
 }
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "enabled", "running", "nodes"]);
     for (_, record) in request.state.adapters.after(0) {
-        let enabled = if record.disabled { "no" } else { "yes" }.to_owned();
-        let running = request.state.jobs.count_running_with(&record.name).to_string();
-        table.row([record.name.to_string(), enabled, running, nodes_offering(request.state, &record.name)]);
+        let view = view(request.state, record);
+        table.row([view.name, yes_no::print(view.enabled).to_owned(), view.running.to_string(), view.nodes.join(",")]);
     }
     Ok(table.print())
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        numbers: "running",
-        flags: "enabled",
-        lists: "isolation nodes disabled-on",
-        repeated: "broken",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request.state, record(request)?)))
 }

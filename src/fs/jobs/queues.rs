@@ -6,10 +6,12 @@ use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::views::{build, cell, strings};
+use blixard_api::view;
 use blixard_engine_state::queue::settings::SETTABLE;
 use blixard_engine_state::{Command, ObjectKind, Permission, QueueChanges, QueueVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
-use blixard_text::{Attr, Refusal, columns::Table, name, time::rfc3339};
+use blixard_text::{Attr, Refusal, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -168,8 +170,38 @@ fn usage(_state: &State) -> String {
         .to_owned()
 }
 
+fn view(state: &State, name: &str) -> view::Queue {
+    let (waiting, running) = state.queues.counts(name);
+    let settings = state.queues.settings(name);
+    build!(view::Queue {
+        name: name.to_owned(),
+        state: if settings.paused { view::QueueState::Paused } else { view::QueueState::Open },
+        waiting: waiting,
+        running: running,
+        running_max: settings.running_max,
+        per_user_max: settings.per_user_max,
+        per_second: settings.per_second,
+        weight: settings.weight,
+        waiting_max: settings.waiting_max,
+        allow_isolation: strings(cell(settings.allowed).split_terminator(',')),
+        dead: state.jobs.count_dead_letters(name) as u64,
+    })
+}
+
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(request.state.queues.status(&request.state.jobs, &queue_name(request)?))
+    let view = view(request.state, &queue_name(request)?);
+    let text = KeyValues::new()
+        .line("state", view.state)
+        .line("waiting", view.waiting)
+        .line("running", view.running)
+        .optional_line("running-max", view.running_max)
+        .optional_line("per-user-max", view.per_user_max)
+        .optional_line("per-second", view.per_second)
+        .line("weight", view.weight)
+        .line("waiting-max", view.waiting_max)
+        .optional_line("allow-isolation", comma_list::print_any(&view.allow_isolation))
+        .line("dead", view.dead);
+    Ok(text.print())
 }
 
 /// Maximum number of dead jobs listed. `jobs/list` has them all.
@@ -192,17 +224,12 @@ fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "waiting", "running"]);
     for (_, record) in request.state.queues.after(0) {
-        let (waiting, running) = request.state.queues.counts(&record.name);
-        table.row([record.name.to_string(), waiting.to_string(), running.to_string()]);
+        let view = view(request.state, &record.name);
+        table.row([view.name, view.waiting.to_string(), view.running.to_string()]);
     }
     Ok(table.print())
 }
 
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        numbers: "waiting running running-max per-user-max per-second weight waiting-max dead",
-        lists: "allow-isolation",
-        ..json::Types::default()
-    };
-    Ok(types.print(&format!("name {}\n{}", queue_name(request)?, status(request)?)))
+    Ok(json::print_escaped(&view(request.state, &queue_name(request)?)))
 }

@@ -1,13 +1,15 @@
 //! Renders a job as text: `status`, `spec`, `result`, `why`, `json` and its row in `list`.
 
 use crate::access::privacy::Reader;
-use crate::core::listing::{Listing, ListingFormat};
+use crate::core::json;
+use crate::core::listing::{Element, Listing, ListingFormat};
 use crate::core::table::RequestContext;
+use crate::core::views::{build, keyword, owned};
+use blixard_api::view;
 use blixard_engine_adapters::SIMULATED;
 use blixard_engine_state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, State};
 use blixard_fs_tree::gone;
-use blixard_text::{Refusal, attrs::quote, duration, kv::KeyValues, size, time::rfc3339};
-use serde_json::{Value, json};
+use blixard_text::{Refusal, attrs::quote, comma_list, duration, kv::KeyValues, size, time::rfc3339};
 
 /// The job that the request refers to. The core has loaded it if it is evicted and the file is a `Text`.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
@@ -35,9 +37,12 @@ fn message<'a>(reader: Reader<'_>, job: &Job, text: Option<&'a str>) -> Option<&
 }
 
 /// The input's size, marked if more may follow.
-fn input_text(state: &State, job: JobId) -> Option<String> {
-    let suffix = if state.jobs.input(job)?.is_closed() { "" } else { " so far" };
-    Some(size::print(state.jobs.input_bytes(job)) + suffix)
+fn input_text(input: view::JobInput) -> String {
+    size::print(input.bytes) + if input.whole { "" } else { " so far" }
+}
+
+fn nonzero(count: u32) -> Option<u32> {
+    (count > 0).then_some(count)
 }
 
 fn simulation_warning(job: &Job) -> Option<&'static str> {
@@ -54,51 +59,47 @@ fn termination_reason(job: &Job) -> Option<&'static str> {
 }
 
 pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let (job, state) = (job(request)?, request.state);
-    let nonzero = |count: u32| Some(count).filter(|count| *count > 0);
-    let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
+    let job = job(request)?;
+    let view = view_without_spec(request.state, request.reader(), job);
     let text = KeyValues::new()
-        .line("id", job.id)
-        .line("state", job.state)
-        .optional_line("uncommitted", job.is_uncommitted().then_some("yes"))
+        .line("id", view.id)
+        .line("state", view.state)
+        .optional_line("uncommitted", view.uncommitted.then_some("yes"))
         .optional_line("ending", termination_reason(job))
-        .optional_line("node", node_name(state, job))
-        .optional_line("attempt", Some(job.attempt).filter(|attempt| *attempt > 0))
-        .optional_line("pid", job.pid)
+        .optional_line("node", view.node)
+        .optional_line("attempt", Some(view.attempt).filter(|attempt| *attempt > 0))
+        .optional_line("pid", view.pid)
         .line("command", command(job))
         .line("queue", &job.spec.queue)
         .line("isolation", job.spec.isolation)
         .optional_line("image", job.spec.image.as_deref())
         .optional_line("vm", job.spec.vm)
-        .optional_line("adapter", job.adapter.as_deref())
+        .optional_line("adapter", view.adapter)
         .optional_line("warning", simulation_warning(job))
-        .optional_line("route", job.rule.as_ref().map(|rule| format!("line {}: {}", rule.line, rule.text)))
-        .optional_line("nodes", Some(job.spec.nodes.join(",")).filter(|nodes| !nodes.is_empty()))
-        .optional_line("waits-for", nonzero(job.unmet_deps))
-        .optional_line("not-before", job.not_before_ms.map(rfc3339))
-        .optional_line("next-run", job.next_run_ms().map(rfc3339))
-        .optional_line("runs", runs.map(|runs| runs.created))
-        .optional_line("last-run", runs.and_then(|runs| runs.last))
-        .optional_line("run-of", job.run_of)
-        .optional_line("run-for", job.run_for_ms.map(rfc3339))
-        .optional_line(
-            "members",
-            job.array.map(|members| format!("{}-{}", job.id.0 + 1, job.id.0 + u64::from(members.count))),
-        )
-        .optional_line("members-failed", job.array.and_then(|members| nonzero(members.failed)))
-        .optional_line("members-cancelled", job.array.and_then(|members| nonzero(members.cancelled)))
-        .optional_line("member-of", job.array_parent())
-        .optional_line("index", job.index)
-        .optional_line("failures", nonzero(job.failures))
-        .optional_line("losses", nonzero(job.losses))
-        .optional_line("exit", job.exit.as_ref().map(|exit| exit.how))
-        .optional_line("input", input_text(state, job.id))
-        .line("version", job.version)
-        .line("owner", &job.owner)
-        .line("created", rfc3339(job.created.millis()))
-        .line("changed", rfc3339(job.changed.millis()))
-        .optional_line("kept-until", job.due_ms().filter(|_| job.state.is_final()).map(rfc3339))
-        .optional_line("error", message(request.reader(), job, job.error.as_deref()));
+        .optional_line("route", view.route.map(|rule| format!("line {}: {}", rule.line, rule.text)))
+        .optional_line("nodes", comma_list::print_any(&job.spec.nodes))
+        .optional_line("waits-for", nonzero(view.waits_for))
+        .optional_line("not-before", view.not_before)
+        .optional_line("next-run", view.next_run)
+        .optional_line("runs", view.runs)
+        .optional_line("last-run", view.last_run)
+        .optional_line("run-of", view.run_of)
+        .optional_line("run-for", view.run_for)
+        .optional_line("members", view.members.map(|count| format!("{}-{}", view.id + 1, view.id + u64::from(count))))
+        .optional_line("members-failed", view.members_failed.and_then(nonzero))
+        .optional_line("members-cancelled", view.members_cancelled.and_then(nonzero))
+        .optional_line("member-of", view.member_of)
+        .optional_line("index", view.index)
+        .optional_line("failures", nonzero(view.failures))
+        .optional_line("losses", nonzero(view.losses))
+        .optional_line("exit", view.exit.map(|exit| exit.how))
+        .optional_line("input", view.input.map(input_text))
+        .line("version", view.version)
+        .line("owner", view.owner)
+        .line("created", view.created)
+        .line("changed", view.changed)
+        .optional_line("kept-until", view.kept_until)
+        .optional_line("error", view.error);
     Ok(text.print())
 }
 
@@ -118,12 +119,12 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 /// The `spec` object of `json`. A hidden value of the environment is null.
-fn spec_json(reader: Reader<'_>, job: &Job) -> Value {
+fn spec_view(reader: Reader<'_>, job: &Job) -> view::JobSpec {
     let mut spec = job.spec.to_json();
     if let Some(env) = spec.get_mut("env").filter(|_| !reader.sees_data_of(&job.owner)) {
-        *env = job.spec.env.iter().map(|(name, _)| json!([name, null])).collect();
+        *env = job.spec.env.iter().map(|(name, _)| serde_json::json!([name, null])).collect();
     }
-    spec
+    spec.into()
 }
 
 /// The result of the last finished attempt. Until one has finished, there are no exit fields.
@@ -184,69 +185,83 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
     })
 }
 
-fn json_of(state: &State, reader: Reader<'_>, job: &Job) -> Value {
+fn view(state: &State, reader: Reader<'_>, job: &Job) -> view::Job {
+    let mut view = view_without_spec(state, reader, job);
+    view.spec = spec_view(reader, job);
+    view
+}
+
+/// The spec is slow to build, and `status` shows little of it.
+fn view_without_spec(state: &State, reader: Reader<'_>, job: &Job) -> view::Job {
     let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
-    let mut json = json!({
-        "id": job.id.0,
-        "state": job.state.to_string(),
-        "ending": termination_reason(job).is_some(),
-        "node": node_name(state, job),
-        "attempt": job.attempt,
-        "pid": job.pid,
-        "adapter": job.adapter.as_deref(),
-        "failures": job.failures,
-        "losses": job.losses,
-        "members": job.array.map(|members| members.count),
-        "member_of": job.array_parent().map(|parent| parent.0),
-        "index": job.index,
-        "members_failed": job.array.map(|members| members.failed),
-        "members_cancelled": job.array.map(|members| members.cancelled),
-        "waits_for": job.unmet_deps,
-        "not_before": job.not_before_ms.map(rfc3339),
-        "next_run": job.next_run_ms().map(rfc3339),
-        "runs": runs.map(|runs| runs.created),
-        "last_run": runs.and_then(|runs| runs.last).map(|last| last.0),
-        "run_of": job.run_of.map(|parent| parent.0),
-        "run_for": job.run_for_ms.map(rfc3339),
-        "input": state.jobs.input(job.id).map(|tail| json!({
-            "bytes": state.jobs.input_bytes(job.id),
-            "whole": tail.is_closed(),
-        })),
-        "kept_until": job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
-        "version": job.version,
-        "owner": &*job.owner,
-        "created": rfc3339(job.created.millis()),
-        "changed": rfc3339(job.changed.millis()),
-        "error": message(reader, job, job.error.as_deref()),
-        "route": job.rule.as_ref().map(|rule| json!({ "line": rule.line, "text": rule.text })),
-        "exit": job.exit.as_ref().map(|exit| json!({
-            "how": exit.how.to_string(),
-            "memory_limit_reached": exit.out_of_memory,
-            "cpu_ms": is_measured(job, exit).then_some(exit.cpu_ms),
-            "memory_peak": is_measured(job, exit).then_some(exit.memory_peak_bytes),
-            "started": rfc3339(exit.started_ms),
-            "ended": rfc3339(exit.ended_ms),
-            "out": exit.out_bytes,
-            "err": exit.err_bytes,
-            "files_lost": message(reader, job, exit.files_lost.as_deref()),
-        })),
-    });
-    // `json!` would copy the whole object.
-    if let Some(object) = json.as_object_mut() {
-        object.insert("spec".to_owned(), spec_json(reader, job));
-        object.extend(job.is_uncommitted().then(|| ("uncommitted".to_owned(), true.into())));
-    }
-    json
+    build!(view::Job {
+        id: job.id.0,
+        state: keyword(job.state),
+        uncommitted: job.is_uncommitted(),
+        ending: termination_reason(job).is_some(),
+        node: owned(node_name(state, job)),
+        attempt: job.attempt,
+        pid: job.pid,
+        adapter: owned(job.adapter.as_deref()),
+        failures: job.failures,
+        losses: job.losses,
+        members: job.array.map(|members| members.count),
+        member_of: job.array_parent().map(|parent| parent.0),
+        index: job.index,
+        members_failed: job.array.map(|members| members.failed),
+        members_cancelled: job.array.map(|members| members.cancelled),
+        waits_for: job.unmet_deps,
+        not_before: job.not_before_ms.map(rfc3339),
+        next_run: job.next_run_ms().map(rfc3339),
+        runs: runs.map(|runs| runs.created),
+        last_run: runs.and_then(|runs| runs.last).map(|last| last.0),
+        run_of: job.run_of.map(|parent| parent.0),
+        run_for: job.run_for_ms.map(rfc3339),
+        input: input_view(state, job.id),
+        kept_until: job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
+        version: job.version,
+        owner: job.owner.to_string(),
+        created: rfc3339(job.created.millis()),
+        changed: rfc3339(job.changed.millis()),
+        error: owned(message(reader, job, job.error.as_deref())),
+        route: job
+            .rule
+            .as_ref()
+            .map(|rule| build!(view::JobRoute { line: rule.line.into(), text: rule.text.to_string() })),
+        exit: exit_view(reader, job),
+    })
+}
+
+fn input_view(state: &State, job: JobId) -> Option<view::JobInput> {
+    let tail = state.jobs.input(job)?;
+    Some(build!(view::JobInput { bytes: state.jobs.input_bytes(job), whole: tail.is_closed() }))
+}
+
+fn exit_view(reader: Reader<'_>, job: &Job) -> Option<view::JobExit> {
+    let exit = job.exit.as_ref()?;
+    Some(build!(view::JobExit {
+        how: exit.how.to_string(),
+        memory_limit_reached: exit.out_of_memory,
+        cpu_ms: is_measured(job, exit).then_some(exit.cpu_ms),
+        memory_peak: is_measured(job, exit).then_some(exit.memory_peak_bytes),
+        started: rfc3339(exit.started_ms),
+        ended: rfc3339(exit.ended_ms),
+        out: exit.out_bytes,
+        err: exit.err_bytes,
+        files_lost: owned(message(reader, job, exit.files_lost.as_deref())),
+    }))
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", json_of(request.state, request.reader(), job(request)?)))
+    Ok(json::print_presorted(&view(request.state, request.reader(), job(request)?)))
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
     count: |state| state.jobs.count(),
     format: ListingFormat::Json(|state, reader, after| {
-        Box::new(state.jobs.after(JobId(after)).map(move |job| (job.id.0, json_of(state, reader, job))))
+        Box::new(
+            state.jobs.after(JobId(after)).map(move |job| (job.id.0, Element::new(reader, &view(state, reader, job)))),
+        )
     }),
 };
 
@@ -254,18 +269,30 @@ pub(crate) static LIST: Listing = Listing {
     count: |state| state.jobs.count(),
     format: ListingFormat::Columns(
         &["id", "state", "attempt", "node", "owner", "created", "command"],
-        |state, _, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, row(state, job)))),
+        |state, _, after| Box::new(state.jobs.after(JobId(after)).map(|job| (job.id.0, cells(row(state, job))))),
     ),
 };
 
-fn row(state: &State, job: &Job) -> Vec<String> {
+fn row(state: &State, job: &Job) -> view::JobRow {
+    build!(view::JobRow {
+        id: job.id.0,
+        state: keyword(job.state),
+        attempt: job.attempt,
+        node: owned(node_name(state, job)),
+        owner: job.owner.to_string(),
+        created: rfc3339(job.created.millis()),
+        command: command(job),
+    })
+}
+
+fn cells(row: view::JobRow) -> Vec<String> {
     vec![
-        job.id.to_string(),
-        job.state.to_string(),
-        job.attempt.to_string(),
-        node_name(state, job).unwrap_or_default().to_owned(),
-        job.owner.to_string(),
-        rfc3339(job.created.millis()),
-        command(job),
+        row.id.to_string(),
+        row.state.as_str().to_owned(),
+        row.attempt.to_string(),
+        row.node.unwrap_or_default(),
+        row.owner,
+        row.created,
+        row.command,
     ]
 }

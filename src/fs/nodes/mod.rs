@@ -21,22 +21,17 @@ use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine::storage::archive::Archive;
 use blixard_engine_state::vm::constraints::parse_labels;
-use blixard_engine_state::{
-    Command, Lease, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Permission, Vm,
-};
+use blixard_engine_state::{Command, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Permission};
 use blixard_engine_state::{HealthState, NodeRole};
 use blixard_fs_tree::{Handle, OpenMode};
-use blixard_text::columns::Table;
-use blixard_text::kv::KeyValues;
-use blixard_text::time::rfc3339;
-use blixard_text::{Code, Refusal, log_filter, percent, size};
+use blixard_text::{Code, Refusal, columns::Table, kv::KeyValues, log_filter, percent, time::rfc3339};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
     FileDef {
         number: 1,
         name: "list",
-        content: FileContent::Live(list),
+        content: FileContent::Live(render::list),
         readers: Readers::USERS,
         help: "one line per node",
     },
@@ -67,7 +62,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 2,
         name: "status",
-        content: FileContent::Live(status),
+        content: FileContent::Live(render::status),
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its role, lease, capacity, missing features and tasks, as `key value` lines",
     },
@@ -269,60 +264,6 @@ pub(super) fn node<'a>(request: &'a RequestContext<'_>) -> Result<&'a Node, Refu
     request.state.nodes.get(NodeId(request.object)).ok_or_else(blixard_fs_tree::gone)
 }
 
-fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let node = node(request)?;
-    let allocated = request.state.scheduler.allocated(node.id);
-    let mut text = KeyValues::new()
-        .line("id", node.id)
-        .line("name", &node.name)
-        .line("state", liveness(node))
-        .line("health", request.state.node_health(node))
-        .line("version", node.version)
-        .line("role", node.role)
-        .line("raft-id", node.raft.0)
-        .optional_line("address", Some(&node.address).filter(|address| !address.is_empty()))
-        .optional_line("release", Some(&node.release).filter(|release| !release.is_empty()))
-        .line("entry-format", node.entry_format)
-        .line("lease", lease_text(node))
-        .line("schedule", node.schedule)
-        .line("vms", request.state.vms.count_on(node.id))
-        .optional_line("moving", node.moving.map(|vm| format!("vms/{vm}")))
-        .optional_line("migrating-out", vm_paths(request.state.vms.migrating_from(node.id)))
-        .optional_line("migrating-in", vm_paths(request.state.vms.migrating_to(node.id)))
-        .optional_line("labels", Some(node.labels.join(",")).filter(|labels| !labels.is_empty()))
-        .optional_line("arch", Some(&node.arch).filter(|arch| !arch.is_empty()))
-        .optional_line("cpu-models", Some(node.platform.cpu_models.join(" ")).filter(|models| !models.is_empty()))
-        .optional_line("shared-storage", node.platform.shared_storage.as_deref())
-        .line("memory", size::print(node.memory_bytes))
-        .line("memory-ratio", percent::print(node.ratios.memory_percent))
-        .line("memory-promised", size::print(allocated.memory_bytes))
-        .line("cpus", node.cpus)
-        .optional_line("cpu-ratio", node.ratios.cpus_percent.map(percent::print))
-        .line("vcpus-promised", allocated.cpus)
-        .optional_line("vcpus-max", node.vcpus_max)
-        .optional_line("disk", Some(node.disk_bytes).filter(|bytes| *bytes > 0).map(size::print))
-        .line("disk-ratio", percent::print(node.ratios.disk_percent))
-        .line("disk-promised", size::print(allocated.disk_bytes))
-        .line("changed", rfc3339(node.changed.millis()));
-    for (vm, reason) in request.state.drain_blockers(node) {
-        text = text.line("stays", format!("vms/{vm}: {reason}"));
-    }
-    if let Some(image) = request.state.image_to_hand_over(node.id) {
-        let successor = request.state.image_handover_target(image).and_then(|id| request.state.nodes.get(id));
-        let successor = successor.map_or("another node", |node| &node.name);
-        let reason = format!("{successor} must fetch it first; if it cannot, cordon it so that another node does");
-        text = text.line("stays", format!("images/{}: {reason}", image.name));
-    }
-    if let Some(job) = request.state.jobs.input_to_hand_over(&request.state.nodes, node.id) {
-        text = text.line("stays", format!("jobs/{job}: another node must fetch its input first"));
-    }
-    let jobs = request.state.jobs.count_on(node.id);
-    if jobs > 0 && matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
-        text = text.line("stays", format!("jobs, {jobs} of them: waiting for them to end"));
-    }
-    Ok(local_status(request, text).print())
-}
-
 fn open_local(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_node_file(request, "local", mode)? {
         return Ok(forwarded);
@@ -360,11 +301,6 @@ fn local_status(request: &RequestContext<'_>, mut text: KeyValues) -> KeyValues 
     text
 }
 
-fn vm_paths<'a>(vms: impl Iterator<Item = &'a Arc<Vm>>) -> Option<String> {
-    let paths: Vec<String> = vms.map(|vm| format!("vms/{}", vm.id)).collect();
-    (!paths.is_empty()).then(|| paths.join(" "))
-}
-
 /// The node's last known state: up, down after a clean shutdown, or lost.
 pub(super) fn liveness(node: &Node) -> &'static str {
     match (node.lease.expired, node.up) {
@@ -372,46 +308,6 @@ pub(super) fn liveness(node: &Node) -> &'static str {
         (false, true) => "up",
         (false, false) => "down",
     }
-}
-
-fn lease_text(node: &Node) -> String {
-    match node.lease.counter {
-        0 => "none".to_owned(),
-        _ if node.lease.expired => "expired".to_owned(),
-        _ => Lease::print_length(node.lease.length_ms),
-    }
-}
-
-fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let mut table = Table::new(&[
-        "name",
-        "id",
-        "state",
-        "schedule",
-        "role",
-        "vms",
-        "hypervisor",
-        "memory",
-        "promised",
-        "cpus",
-        "health",
-    ]);
-    for node in request.state.nodes.iter() {
-        table.row([
-            node.name.clone(),
-            node.id.to_string(),
-            liveness(node).to_owned(),
-            node.schedule.to_string(),
-            node.role.to_string(),
-            request.state.vms.count_on(node.id).to_string(),
-            node.hypervisor.clone(),
-            size::print(node.memory_bytes),
-            size::print(request.state.scheduler.allocated(node.id).memory_bytes),
-            node.cpus.to_string(),
-            request.state.node_health(node).to_string(),
-        ]);
-    }
-    Ok(table.print())
 }
 
 /// Sessions are local to each node, so the open is forwarded to it.

@@ -1,12 +1,14 @@
 //! The texts of `/operations`.
 
+use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
+use crate::core::views::{build, cell, keyword, owned};
+use blixard_api::view;
 use blixard_engine_state::operation::OperationRecord;
 use blixard_engine_state::{OperationId, State};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339, yes_no};
-use serde_json::{Value, json};
 
 fn record<'a>(request: &RequestContext<'a>) -> Result<&'a OperationRecord, Refusal> {
     request.state.operations.get(OperationId(request.object)).ok_or_else(gone)
@@ -42,63 +44,62 @@ pub(super) fn outcome(state: &State, id: u64) -> Option<String> {
     record.ended.map(|_| record.state().to_string())
 }
 
-pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let record = record(request)?;
-    let running = running(request.state, record);
-    let text = KeyValues::new()
-        .line("id", record.id)
-        .line("kind", record.kind)
-        .line("state", record.state())
-        .line("vm", record.vm)
-        .optional_line("volume", volume_name(record))
-        .optional_line("node", node_name(request.state, record))
-        .line("description", &record.description)
-        .optional_line("irreversible", running.map(|operation| yes_no::print(operation.is_irreversible)))
-        .optional_line("problem", running.and_then(|operation| operation.problem))
-        .line("started", rfc3339(record.started.millis()))
-        .optional_line("ended", record.ended.map(|at| rfc3339(at.millis())))
-        .optional_line("error", record.error.as_deref());
-    Ok(text.print())
-}
-
-fn json_of(state: &State, record: &OperationRecord) -> Value {
+fn view(state: &State, record: &OperationRecord) -> view::Operation {
     let running = running(state, record);
-    json!({
-        "id": record.id.0,
-        "kind": record.kind.to_string(),
-        "state": record.state().to_string(),
-        "vm": record.vm.0,
-        "volume": volume_name(record),
-        "node": node_name(state, record),
-        "description": record.description,
-        "irreversible": running.map(|operation| operation.is_irreversible),
-        "problem": running.and_then(|operation| operation.problem),
-        "started": rfc3339(record.started.millis()),
-        "ended": record.ended.map(|at| rfc3339(at.millis())),
-        "error": record.error,
+    build!(view::Operation {
+        id: record.id.0,
+        kind: keyword(record.kind),
+        state: keyword(record.state()),
+        vm: record.vm.0,
+        volume: owned(volume_name(record)),
+        node: owned(node_name(state, record)),
+        description: record.description.to_string(),
+        irreversible: running.map(|operation| operation.is_irreversible),
+        problem: owned(running.and_then(|operation| operation.problem)),
+        started: rfc3339(record.started.millis()),
+        ended: record.ended.map(|at| rfc3339(at.millis())),
+        error: owned(record.error.as_deref()),
     })
 }
 
+pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let view = view(request.state, record(request)?);
+    let text = KeyValues::new()
+        .line("id", view.id)
+        .line("kind", view.kind)
+        .line("state", view.state)
+        .line("vm", view.vm)
+        .optional_line("volume", view.volume)
+        .optional_line("node", view.node)
+        .line("description", view.description)
+        .optional_line("irreversible", view.irreversible.map(yes_no::print))
+        .optional_line("problem", view.problem)
+        .line("started", view.started)
+        .optional_line("ended", view.ended)
+        .optional_line("error", view.error);
+    Ok(text.print())
+}
+
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", json_of(request.state, record(request)?)))
+    Ok(json::print(&view(request.state, record(request)?)))
 }
 
 pub(super) fn all_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let all: Value = request.state.operations.iter().map(|record| json_of(request.state, record)).collect();
-    Ok(format!("{all}\n"))
+    Ok(json::print(&Vec::from_iter(request.state.operations.iter().map(|record| view(request.state, record)))))
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["id", "kind", "state", "vm", "node", "started", "volume"]);
     for record in request.state.operations.iter() {
+        let view = view(request.state, record);
         table.row([
-            record.id.to_string(),
-            record.kind.to_string(),
-            record.state().to_string(),
-            record.vm.to_string(),
-            node_name(request.state, record).unwrap_or_default().to_owned(),
-            rfc3339(record.started.millis()),
-            volume_name(record).unwrap_or_default().to_owned(),
+            view.id.to_string(),
+            view.kind.to_string(),
+            view.state.to_string(),
+            view.vm.to_string(),
+            cell(view.node),
+            view.started,
+            cell(view.volume),
         ]);
     }
     Ok(table.print())

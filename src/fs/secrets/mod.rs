@@ -34,7 +34,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
         readers: Readers::USERS,
         help: "all secrets as a JSON array",
     },
@@ -88,7 +88,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 4,
         name: "json",
-        content: FileContent::Live(one_json),
+        content: FileContent::Live(render::json),
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -170,15 +170,4 @@ fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result
     let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
     let verb = hosts(&attributes)?.map_or(SecretVerb::Create, |hosts| SecretVerb::CreateFor { hosts });
     Ok(Command::Secret { name: name.ok_or_else(missing)?, verb })
-}
-
-fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        strings: "key",
-        numbers: "id version",
-        flags: "writing",
-        lists: "hosts",
-        ..json::Types::default()
-    };
-    Ok(types.print(&render::status(request)?))
 }

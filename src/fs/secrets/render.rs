@@ -1,11 +1,13 @@
 //! The texts of `/secrets`. None of them shows a value or its length.
 
+use crate::core::json;
 use crate::core::table::RequestContext;
+use crate::core::views::{build, owned, strings};
+use blixard_api::view;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{SecretId, State};
 use blixard_fs_tree::gone;
-use blixard_text::comma_list;
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339};
+use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, time::rfc3339};
 
 fn key_id(secret: &Secret) -> Option<&str> {
     secret.value.as_ref().map(|value| value.data_key.key_id.as_str())
@@ -19,28 +21,47 @@ fn state_name(state: &State, secret: &Secret) -> &'static str {
     }
 }
 
+fn view(state: &State, secret: &Secret) -> view::Secret {
+    let lost = key_id(secret).filter(|id| state.secrets.is_key_lost(&state.nodes, id));
+    build!(view::Secret {
+        id: secret.id.0,
+        name: secret.name.clone(),
+        owner: secret.owner.clone(),
+        state: state_name(state, secret).into(),
+        version: secret.version,
+        hosts: strings(&secret.hosts),
+        key: owned(key_id(secret)),
+        writing: secret.staged.is_some(),
+        error: lost.map(|id| format!("no node has the cluster key {id}")),
+        changed: rfc3339(secret.changed.millis()),
+    })
+}
+
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let secret = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?;
-    let lost = key_id(secret).filter(|id| request.state.secrets.is_key_lost(&request.state.nodes, id));
+    let view = view(request.state, request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?);
     let text = KeyValues::new()
-        .line("id", secret.id)
-        .line("name", &secret.name)
-        .line("owner", &secret.owner)
-        .line("state", state_name(request.state, secret))
-        .line("version", secret.version)
-        .optional_line("hosts", comma_list::print_any(&secret.hosts))
-        .optional_line("key", key_id(secret))
-        .optional_line("writing", secret.staged.as_ref().map(|_| "yes"))
-        .optional_line("error", lost.map(|id| format!("no node has the cluster key {id}")))
-        .line("changed", rfc3339(secret.changed.millis()));
+        .line("id", view.id)
+        .line("name", view.name)
+        .line("owner", view.owner)
+        .line("state", view.state)
+        .line("version", view.version)
+        .optional_line("hosts", comma_list::print_any(&view.hosts))
+        .optional_line("key", view.key)
+        .optional_line("writing", view.writing.then_some("yes"))
+        .optional_line("error", view.error)
+        .line("changed", view.changed);
     Ok(text.print())
+}
+
+pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(json::print_escaped(&view(request.state, request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?)))
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "owner", "state", "version", "changed"]);
     for secret in request.state.secrets.iter() {
-        let (state, changed) = (state_name(request.state, secret).to_owned(), rfc3339(secret.changed.millis()));
-        table.row([secret.name.clone(), secret.owner.clone(), state, secret.version.to_string(), changed]);
+        let view = view(request.state, secret);
+        table.row([view.name, view.owner, view.state.to_string(), view.version.to_string(), view.changed]);
     }
     Ok(table.print())
 }

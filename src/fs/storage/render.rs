@@ -3,10 +3,12 @@
 use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
+use crate::core::views::{build, cell, keyword};
+use blixard_api::view;
 use blixard_engine_state::storage::{BUILT_IN, CephStorage, LOCAL, name_of};
 use blixard_engine_state::{HealthState, Node, NodePart, State};
 use blixard_fs_tree::gone;
-use blixard_text::{Refusal, kv::KeyValues, size, yes_no};
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, yes_no};
 
 /// The number and the name of each.
 pub(super) fn all(state: &State) -> impl Iterator<Item = (u64, &str)> {
@@ -41,55 +43,76 @@ fn error(state: &State, name: &str, ceph: Option<&CephStorage>) -> Option<String
 }
 
 /// Rounds down, so that the text has a unit.
-fn rounded(bytes: u64) -> String {
+fn rounded(bytes: u64) -> u64 {
     let shift = if bytes >> 30 >= 100 { 30 } else { 20 };
-    size::print(bytes >> shift << shift)
+    bytes >> shift << shift
 }
 
-pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let state = request.state;
-    let name = name(state, request.object)?;
-    let ceph = state.storages.get(request.object);
+fn view(state: &State, number: u64) -> Result<view::Storage, Refusal> {
+    let name = name(state, number)?;
+    let ceph = state.storages.get(number);
     let usage = ceph.and_then(|ceph| ceph.usage);
     let size = match ceph {
         Some(_) => usage.map(|usage| usage.used_bytes.saturating_add(usage.free_bytes)),
         None if name == LOCAL => state.nodes.iter().map(|node| node.disk_bytes).reduce(u64::saturating_add),
         None => state.nodes.iter().find_map(|node| node.platform.shared_bytes),
     };
+    Ok(build!(view::Storage {
+        name: name.to_owned(),
+        driver: ceph.map_or("dir", |ceph| &ceph.spec.driver).to_owned(),
+        health: keyword(health(state, name)),
+        default: name_of(state.storage_id(None)?.as_deref()) == name,
+        disks: state.disks_on(name).count() as u64,
+        allocated: rounded(state.disks_on(name).fold(0, u64::saturating_add)),
+        used: usage.map(|usage| rounded(usage.used_bytes)),
+        size: size.map(rounded),
+        pool: ceph.map(|ceph| ceph.spec.pool.clone()),
+        monitors: ceph.map(|ceph| ceph.spec.monitors.clone()),
+        user: ceph.map(|ceph| ceph.spec.user.clone()),
+        secret: ceph.map(|ceph| ceph.spec.secret.clone()),
+        error: error(state, name, ceph),
+    }))
+}
+
+pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let view = view(request.state, request.object)?;
     let text = KeyValues::new()
-        .line("name", name)
-        .line("driver", ceph.map_or("dir", |ceph| &ceph.spec.driver))
-        .line("health", health(state, name))
-        .line("default", yes_no::print(name_of(state.storage_id(None)?.as_deref()) == name))
-        .line("disks", state.disks_on(name).count())
-        .line("allocated", rounded(state.disks_on(name).fold(0, u64::saturating_add)))
-        .optional_line("used", usage.map(|usage| rounded(usage.used_bytes)))
-        .optional_line("size", size.map(rounded))
-        .optional_line("pool", ceph.map(|ceph| &ceph.spec.pool))
-        .optional_line("monitors", ceph.map(|ceph| &ceph.spec.monitors))
-        .optional_line("user", ceph.map(|ceph| &ceph.spec.user))
-        .optional_line("secret", ceph.map(|ceph| &ceph.spec.secret))
-        .optional_line("error", error(state, name, ceph));
+        .line("name", view.name)
+        .line("driver", view.driver)
+        .line("health", view.health)
+        .line("default", yes_no::print(view.default))
+        .line("disks", view.disks)
+        .line("allocated", size::print(view.allocated))
+        .optional_line("used", view.used.map(size::print))
+        .optional_line("size", view.size.map(size::print))
+        .optional_line("pool", view.pool)
+        .optional_line("monitors", view.monitors)
+        .optional_line("user", view.user)
+        .optional_line("secret", view.secret)
+        .optional_line("error", view.error);
     Ok(text.print())
 }
 
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        strings: "pool monitors user secret error",
-        numbers: "disks allocated used size",
-        flags: "default",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request.state, request.object)?))
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    json::table(
-        request,
-        all(request.state).map(|(number, _)| number),
-        status,
-        &["name", "driver", "health", "default", "disks", "allocated", "used", "size"],
-    )
+    let mut table = Table::new(&["name", "driver", "health", "default", "disks", "allocated", "used", "size"]);
+    for (number, _) in all(request.state) {
+        let view = view(request.state, number)?;
+        table.row([
+            view.name,
+            view.driver,
+            view.health.to_string(),
+            yes_no::print(view.default).to_owned(),
+            view.disks.to_string(),
+            size::print(view.allocated),
+            cell(view.used.map(size::print)),
+            cell(view.size.map(size::print)),
+        ]);
+    }
+    Ok(table.print())
 }
 
 /// The line of `wait`.

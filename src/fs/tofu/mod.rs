@@ -19,15 +19,12 @@ pub(super) use memory::LargeStates;
 use super::access::privacy::Readers;
 use super::core::handles::FixedText;
 use super::core::qid::kind;
-use super::core::table::{
-    BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext, Subdirectory,
-};
+use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::tofu::TofuVerb;
 use blixard_engine_state::tofu::WorkspaceSpec;
 use blixard_engine_state::{ObjectKind, Permission, WorkspaceId};
-use blixard_text::Refusal;
 use std::sync::Arc;
 
 /// A read-only text for those who may read the workspace's state.
@@ -59,7 +56,7 @@ static FILES: &[FileDef] = &[
     FileDef {
         number: 3,
         name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
         readers: Readers::USERS,
         help: "all workspaces as a JSON array",
     },
@@ -104,7 +101,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "json",
-        content: FileContent::Live(one_json),
+        content: FileContent::Live(render::json),
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -178,13 +175,3 @@ pub(super) static KIND: KindTable = KindTable {
     entity: ObjectKind::Workspace,
     delete: |state, id| Some(lookup::command(&state.workspaces.get(WorkspaceId(id))?.name, TofuVerb::Remove)),
 };
-
-fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        numbers: "id serial bytes versions keep-versions",
-        flags: "require-lock protect",
-        lists: "accept users",
-        ..json::Types::default()
-    };
-    Ok(types.print(&render::status(request)?))
-}

@@ -2,11 +2,15 @@
 
 use super::lookup::workspace;
 use super::versions::{named, unique_name, version};
+use crate::core::json;
 use crate::core::table::RequestContext;
+use crate::core::views::{build, cell, strings};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use blixard_api::view;
+use blixard_engine_state::State;
 use blixard_engine_state::tofu::Workspace;
-use blixard_text::{Refusal, columns::Table, duration, hex, kv::KeyValues, time::rfc3339, yes_no};
+use blixard_text::{Refusal, columns::Table, comma_list, duration, hex, kv::KeyValues, time::rfc3339, yes_no};
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -18,57 +22,76 @@ fn state_name(workspace: &Workspace) -> &'static str {
     }
 }
 
-fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
-}
-
-fn joined<T: ToString>(items: &[T]) -> Option<String> {
-    (!items.is_empty()).then(|| items.iter().map(T::to_string).collect::<Vec<_>>().join(","))
+fn view(state: &State, workspace: &Workspace) -> view::Workspace {
+    let spec = &workspace.spec;
+    let current = workspace.versions.current();
+    let lost_key =
+        current.map(|current| &current.data_key.key_id).filter(|id| state.secrets.is_key_lost(&state.nodes, id));
+    build!(view::Workspace {
+        id: workspace.id.0,
+        name: workspace.name.to_string(),
+        owner: workspace.owner.to_string(),
+        state: state_name(workspace).into(),
+        current: current.map(|current| unique_name(current)),
+        serial: current.map(|current| current.summary.serial),
+        lineage: current.map(|current| current.summary.lineage.clone()),
+        bytes: current.map(|current| current.summary.size_bytes),
+        versions: workspace.versions.len() as u64,
+        accept: strings(&workspace.accepted),
+        error: lost_key.map(|id| format!("no node has the cluster key {id}")),
+        users: strings(&spec.users),
+        require_lock: spec.require_lock,
+        protect: spec.protect,
+        lock_lease: if spec.lock_lease_ms == 0 { "none".into() } else { duration::print(spec.lock_lease_ms) },
+        keep_versions: spec.keep_versions.into(),
+        keep_age: duration::print(spec.keep_age_ms),
+        changed: rfc3339(workspace.changed.millis()),
+    })
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "owner", "state", "serial", "bytes", "versions", "changed"]);
     for workspace in request.state.workspaces.iter() {
-        let current = workspace.versions.current().map(|version| &version.summary);
+        let view = view(request.state, workspace);
         table.row([
-            workspace.name.to_string(),
-            workspace.owner.to_string(),
-            state_name(workspace).to_owned(),
-            or_dash(current.map(|current| current.serial)),
-            or_dash(current.map(|current| current.size_bytes)),
-            workspace.versions.len().to_string(),
-            rfc3339(workspace.changed.millis()),
+            view.name,
+            view.owner,
+            view.state.to_string(),
+            cell(view.serial),
+            cell(view.bytes),
+            view.versions.to_string(),
+            view.changed,
         ]);
     }
     Ok(table.print())
 }
 
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let workspace = workspace(request)?;
-    let (spec, current) = (&workspace.spec, workspace.versions.current());
-    let lost_key = current
-        .map(|current| &current.data_key.key_id)
-        .filter(|id| request.state.secrets.is_key_lost(&request.state.nodes, id));
+    let view = view(request.state, workspace(request)?);
     let text = KeyValues::new()
-        .line("id", workspace.id)
-        .line("name", &workspace.name)
-        .line("owner", &workspace.owner)
-        .line("state", state_name(workspace))
-        .line("current", or_dash(current.map(|current| unique_name(current))))
-        .optional_line("serial", current.map(|current| current.summary.serial))
-        .optional_line("lineage", current.map(|current| &current.summary.lineage))
-        .optional_line("bytes", current.map(|current| current.summary.size_bytes))
-        .line("versions", workspace.versions.len())
-        .optional_line("accept", joined(&workspace.accepted))
-        .optional_line("error", lost_key.map(|id| format!("no node has the cluster key {id}")))
-        .line("users", or_dash(joined(&spec.users)))
-        .line("require-lock", yes_no::print(spec.require_lock))
-        .optional_line("protect", spec.protect.then_some("yes"))
-        .line("lock-lease", if spec.lock_lease_ms == 0 { "none".into() } else { duration::print(spec.lock_lease_ms) })
-        .line("keep-versions", spec.keep_versions)
-        .line("keep-age", duration::print(spec.keep_age_ms))
-        .line("changed", rfc3339(workspace.changed.millis()));
+        .line("id", view.id)
+        .line("name", view.name)
+        .line("owner", view.owner)
+        .line("state", view.state)
+        .line("current", view.current.as_deref().unwrap_or("-"))
+        .optional_line("serial", view.serial)
+        .optional_line("lineage", view.lineage)
+        .optional_line("bytes", view.bytes)
+        .line("versions", view.versions)
+        .optional_line("accept", comma_list::print_any(&view.accept))
+        .optional_line("error", view.error)
+        .line("users", comma_list::print_any(&view.users).as_deref().unwrap_or("-"))
+        .line("require-lock", yes_no::print(view.require_lock))
+        .optional_line("protect", view.protect.then_some("yes"))
+        .line("lock-lease", view.lock_lease)
+        .line("keep-versions", view.keep_versions)
+        .line("keep-age", view.keep_age)
+        .line("changed", view.changed);
     Ok(text.print())
+}
+
+pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(json::print_escaped(&view(request.state, workspace(request)?)))
 }
 
 pub(super) fn lock(request: &RequestContext<'_>) -> Result<Bytes, Refusal> {

@@ -8,13 +8,14 @@ use crate::core::json;
 use crate::core::qid::kind;
 use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
+use crate::core::views::{build, cell, keyword};
+use blixard_api::view;
 use blixard_engine_state::{
     Command, ExternalId, ExternalVerb, ObjectKind, Permission, QuotaChanges, QuotaResource, Role, State, User, UserId,
     VmId,
 };
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, size, time::rfc3339};
-use serde_json::{Map, Value, json};
+use blixard_text::{Attr, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, name, size, time::rfc3339};
 
 /// The attributes of `set`.
 const SETTABLE: &[&str] =
@@ -214,63 +215,77 @@ fn user<'a>(request: &'a RequestContext<'_>) -> Result<&'a User, Refusal> {
     request.state.users.get(UserId(request.object)).ok_or_else(blixard_fs_tree::gone)
 }
 
+fn view(state: &State, user: &User) -> view::User {
+    let access = state.users.access(&user.name).cloned().unwrap_or_default();
+    let usage = state.usage_of(&user.name);
+    build!(view::User {
+        id: user.id.0,
+        name: user.name.clone(),
+        role: keyword(user.role),
+        uid: user.uid,
+        within: access.within.iter().map(|vm| vm.0).collect(),
+        revoked: access.revoked,
+        issuer: user.external.as_ref().map(|id| id.issuer.clone()),
+        subject: user.external.as_ref().map(|id| id.subject.clone()),
+        changed: rfc3339(user.changed.millis()),
+        usage: resources(|resource| usage.get(resource)),
+        quota: resources(|resource| user.quota.limit(resource)),
+    })
+}
+
+fn resources<T: Default>(value: impl Fn(QuotaResource) -> T) -> view::Resources<T> {
+    build!(view::Resources {
+        vms: value(QuotaResource::Vms),
+        cpus: value(QuotaResource::Cpus),
+        memory: value(QuotaResource::Memory),
+        disk: value(QuotaResource::Disk),
+        images: value(QuotaResource::Images),
+        queued_jobs: value(QuotaResource::QueuedJobs),
+    })
+}
+
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let user = user(request)?;
-    let revoked =
-        request.state.users.access(&user.name).map(|access| access.revoked.join(",")).filter(|all| !all.is_empty());
-    let mut text = KeyValues::new()
-        .line("id", user.id)
-        .line("name", &user.name)
-        .line("role", user.role)
-        .optional_line("uid", user.uid)
-        .optional_line("within", within(request.state, &user.name))
-        .optional_line("revoked", revoked)
-        .optional_line("issuer", user.external.as_ref().map(|id| &id.issuer))
-        .optional_line("subject", user.external.as_ref().map(|id| &id.subject))
-        .line("changed", rfc3339(user.changed.millis()));
-    let usage = request.state.usage_of(&user.name);
-    for resource in QuotaResource::ALL {
-        let limit = user.quota.limit(*resource).map(|limit| resource.print(limit));
-        text = text
-            .line(&resource.to_string(), resource.print(usage.get(*resource)))
-            .optional_line(&format!("{resource}-max"), limit);
-    }
+    let view = view(request.state, user(request)?);
+    let text = KeyValues::new()
+        .line("id", view.id)
+        .line("name", &view.name)
+        .line("role", view.role)
+        .optional_line("uid", view.uid)
+        .optional_line("within", within(request.state, &view.name))
+        .optional_line("revoked", comma_list::print_any(&view.revoked))
+        .optional_line("issuer", view.issuer)
+        .optional_line("subject", view.subject)
+        .line("changed", view.changed)
+        .line("vms", view.usage.vms)
+        .optional_line("vms-max", view.quota.vms)
+        .line("cpus", view.usage.cpus)
+        .optional_line("cpus-max", view.quota.cpus)
+        .line("memory", size::print(view.usage.memory))
+        .optional_line("memory-max", view.quota.memory.map(size::print))
+        .line("disk", size::print(view.usage.disk))
+        .optional_line("disk-max", view.quota.disk.map(size::print))
+        .line("images", view.usage.images)
+        .optional_line("images-max", view.quota.images)
+        .line("queued-jobs", view.usage.queued_jobs)
+        .optional_line("queued-jobs-max", view.quota.queued_jobs);
     Ok(text.print())
 }
 
-/// Sizes are in bytes. A resource without a limit is null in `quota`.
 fn one_json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let user = user(request)?;
-    let access = request.state.users.access(&user.name).cloned().unwrap_or_default();
-    let usage = request.state.usage_of(&user.name);
-    let (mut used, mut limits) = (Map::new(), Map::new());
-    for resource in QuotaResource::ALL {
-        let key = resource.to_string().replace('-', "_");
-        used.insert(key.clone(), Value::from(usage.get(*resource)));
-        limits.insert(key, Value::from(user.quota.limit(*resource)));
-    }
-    let object = json!({
-        "id": user.id.0,
-        "name": user.name,
-        "role": user.role.to_string(),
-        "uid": user.uid,
-        "within": access.within,
-        "revoked": access.revoked,
-        "issuer": user.external.as_ref().map(|id| &id.issuer),
-        "subject": user.external.as_ref().map(|id| &id.subject),
-        "changed": rfc3339(user.changed.millis()),
-        "usage": used,
-        "quota": limits,
-    });
-    Ok(format!("{object}\n"))
+    Ok(json::print(&view(request.state, user(request)?)))
 }
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "role", "uid", "within"]);
     for user in request.state.users.iter() {
-        let uid = user.uid.map(|u| u.to_string()).unwrap_or_default();
-        let within = within(request.state, &user.name).unwrap_or_default();
-        table.row([user.name.clone(), user.id.to_string(), user.role.to_string(), uid, within]);
+        let view = view(request.state, user);
+        table.row([
+            view.name,
+            view.id.to_string(),
+            view.role.to_string(),
+            cell(view.uid),
+            cell(within(request.state, &user.name)),
+        ]);
     }
     Ok(table.print())
 }

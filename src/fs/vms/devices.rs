@@ -2,13 +2,12 @@
 
 use super::attrs::parse_name;
 use crate::core::verbs::Attributes;
+use crate::core::views::{build, keyword, owned};
+use blixard_api::view;
 use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::device::{DeviceKind, DeviceVerb, NicSpec, Plug, PlugPhase};
-use blixard_engine_state::{OperationKind, State, Vm};
-use blixard_text::columns::Table;
-use blixard_text::kv::KeyValues;
-use blixard_text::{Refusal, size, yes_no};
-use serde_json::{Value, json};
+use blixard_engine_state::{OperationKind, State, Vm, VmSpec};
+use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, size, yes_no};
 
 pub(super) fn attach(attributes: &Attributes<'_>) -> Result<DeviceVerb, Refusal> {
     Ok(DeviceVerb::Attach { volume: required(attributes, "volume")?, serial: attributes.parsed("serial", parse_name)? })
@@ -90,34 +89,38 @@ fn progress(vm: &Vm) -> Option<&str> {
     Some(vm.operations.get(OperationKind::Devices)?.problem.as_deref().unwrap_or("changing"))
 }
 
-pub(super) fn add_status_lines(text: KeyValues, state: &State, vm: &Vm) -> KeyValues {
-    let joined = |names: Vec<&str>| (!names.is_empty()).then(|| names.join(","));
-    let current = vm.effective_spec();
-    text.optional_line("volumes", joined(volumes(state, vm).map(|(_, name)| name).collect()))
-        .optional_line("nics", joined(vm.plugs.iter().filter(|plug| plug.nic().is_some()).map(Plug::name).collect()))
-        .optional_line("display", current.display.filter(|_| current.has_display()))
+pub(super) fn add_status_lines(text: KeyValues, view: &view::Vm, current: &VmSpec) -> KeyValues {
+    let volumes = Vec::from_iter(view.volumes.iter().map(|volume| &volume.name));
+    let nics = Vec::from_iter(view.nics.iter().map(|nic| &nic.name));
+    text.optional_line("volumes", comma_list::print_any(&volumes))
+        .optional_line("nics", comma_list::print_any(&nics))
+        .optional_line("display", view.display.as_ref())
         .optional_line("tpm", current.has_tpm().then_some("yes"))
         .optional_line("secure-boot", current.has_secure_boot().then_some("yes"))
-        .optional_line("devices", progress(vm))
-        .optional_line("device-error", vm.operations.last.device_error.as_deref())
+        .optional_line("devices", view.devices.as_ref())
+        .optional_line("device-error", view.device_error.as_ref())
 }
 
-pub(super) fn json_entries(state: &State, vm: &Vm) -> [(&'static str, Option<Value>); 5] {
-    let list = |items: Vec<Value>| (!items.is_empty()).then(|| items.into());
-    let volume =
-        |(plug, name): (&Plug, &str)| json!({"name": name, "serial": plug.name(), "state": plug.phase.to_string()});
-    let nic = |plug: &Plug| {
-        let nic = plug.nic()?;
-        let state = plug.phase.to_string();
-        Some(
-            json!({"name": plug.name(), "pool": nic.spec.pool, "ip": nic.ip, "mac": nic.mac.to_string(), "state": state}),
-        )
-    };
-    [
-        ("volumes", list(volumes(state, vm).map(volume).collect())),
-        ("nics", list(vm.plugs.iter().filter_map(nic).collect())),
-        ("display", vm.effective_spec().has_display().then(|| "vnc".into())),
-        ("devices", progress(vm).map(Value::from)),
-        ("device_error", vm.operations.last.device_error.as_deref().map(Value::from)),
-    ]
+pub(super) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
+    for (plug, name) in volumes(state, vm) {
+        view.volumes.push(build!(view::Attachment {
+            name: name.to_owned(),
+            serial: plug.name().to_owned(),
+            state: keyword(plug.phase),
+        }));
+    }
+    for plug in &vm.plugs {
+        let Some(nic) = plug.nic() else { continue };
+        view.nics.push(build!(view::Nic {
+            name: plug.name().to_owned(),
+            pool: nic.spec.pool.clone(),
+            ip: Some(nic.ip),
+            mac: nic.mac.to_string(),
+            state: keyword(plug.phase),
+        }));
+    }
+    let current = vm.effective_spec();
+    view.display = owned(current.display.filter(|_| current.has_display()));
+    view.devices = owned(progress(vm));
+    view.device_error = owned(vm.operations.last.device_error.as_deref());
 }

@@ -1,6 +1,6 @@
 //! `vms/ID/health`: the state of a VM's checks, and their settings.
 
-use super::render;
+use super::{render, views};
 use crate::core::table::RequestContext;
 use blixard_engine_state::{HealthState, Vm};
 use blixard_text::{Refusal, duration, kv::KeyValues, time::rfc3339};
@@ -11,7 +11,7 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     if vm.spec.checks.is_empty() {
         return Ok(text.print());
     }
-    let spec = render::visible_spec(vm, request.reader().sees_data_in(vm));
+    let spec = views::visible_spec(vm, request.reader().sees_data_in(vm));
     let policy = spec.health_policy();
     let text = text
         .optional_line("since", vm.health.as_ref().map(|health| rfc3339(health.since.millis())))

@@ -20,6 +20,7 @@ pub(crate) mod session_log;
 mod snapshots;
 mod stats;
 pub(super) mod userdata;
+mod views;
 pub(super) mod warning;
 
 use super::access::confinement::NEW_VM_FILE;

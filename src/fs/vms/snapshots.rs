@@ -1,11 +1,11 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
-use super::{chunks, disk, render, verb};
+use super::{chunks, disk, render, verb, views};
 use crate::access::privacy::{Reader, Readers};
 use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
-use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, time::rfc3339, yes_no};
+use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, yes_no};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 24,
@@ -83,16 +83,17 @@ fn removal(object: u64, name: String) -> Command {
 const FIELDS: [&str; 9] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory"];
 
 fn fields(snapshot: &Snapshot) -> [String; 9] {
+    let view = views::snapshot(snapshot);
     [
-        snapshot.name.to_string(),
-        snapshot.phase.to_string(),
-        rfc3339(snapshot.created.millis()),
-        snapshot.origin.to_string(),
-        if snapshot.was_frozen { "yes" } else { "no" }.to_owned(),
-        size::print(snapshot.disk_bytes),
-        size::print(snapshot.stored_bytes),
-        snapshot.id.to_string(),
-        snapshot.memory.as_ref().map_or("no".to_owned(), |memory| size::print(memory.bytes())),
+        view.name,
+        view.state.to_string(),
+        view.created,
+        view.origin.to_string(),
+        yes_no::print(view.frozen).to_owned(),
+        size::print(view.disk),
+        size::print(view.stored),
+        view.id.to_string(),
+        view.memory.map_or("no".to_owned(), size::print),
     ]
 }
 

@@ -3,7 +3,9 @@
 use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
-use blixard_engine_state::{NodeId, State, VolumeId};
+use crate::core::views::{build, cell, keyword, owned};
+use blixard_api::view;
+use blixard_engine_state::{NamedVolume, NodeId, State, VolumeId, storage};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339, yes_no};
 
@@ -11,54 +13,80 @@ fn node_name(state: &State, node: Option<NodeId>) -> Option<&str> {
     Some(&state.nodes.get(node?)?.name)
 }
 
+fn volume<'a>(request: &RequestContext<'a>) -> Result<&'a NamedVolume, Refusal> {
+    request.state.volumes.get(VolumeId(request.object)).ok_or_else(gone)
+}
+
+fn view(state: &State, volume: &NamedVolume) -> view::Volume {
+    build!(view::Volume {
+        id: volume.id.0,
+        name: volume.name.to_string(),
+        state: keyword(volume.state()),
+        size: volume.settings.bytes,
+        vm: volume.vm.map(|vm| vm.0),
+        node: owned(node_name(state, volume.node)),
+        moving_to: owned(node_name(state, volume.target())),
+        storage: if volume.is_local() { "local" } else { "shared" }.to_owned(),
+        storage_name: storage::name_of(volume.shared_storage.as_deref()).to_owned(),
+        directory: volume.directory_name().to_string(),
+        identity: Some(volume.identity().to_string()),
+        snapshots: volume.layers.len() as u64,
+        iops: volume.settings.iops,
+        bandwidth: volume.settings.bandwidth,
+        backup: !volume.settings.skips_backups,
+        protect: volume.is_protected,
+        operation: volume.operation().map(|id| id.0),
+        owner: volume.owner.to_string(),
+        version: volume.version,
+        created: rfc3339(volume.created.millis()),
+        changed: rfc3339(volume.changed.millis()),
+        error: owned(volume.error.as_deref()),
+    })
+}
+
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let volume = request.state.volumes.get(VolumeId(request.object)).ok_or_else(gone)?;
+    let view = view(request.state, volume(request)?);
     let text = KeyValues::new()
-        .line("id", volume.id)
-        .line("name", &volume.name)
-        .line("state", volume.state())
-        .line("size", size::print(volume.settings.bytes))
-        .optional_line("vm", volume.vm)
-        .optional_line("node", node_name(request.state, volume.node))
-        .optional_line("moving-to", node_name(request.state, volume.target()))
-        .line("storage", if volume.is_local() { "local" } else { "shared" })
-        .line("storage-name", blixard_engine_state::storage::name_of(volume.shared_storage.as_deref()))
-        .line("directory", volume.directory_name())
-        .line("identity", volume.identity())
-        .line("snapshots", volume.layers.len())
-        .line("iops", volume.settings.iops)
-        .line("bandwidth", size::print(volume.settings.bandwidth))
-        .line("backup", yes_no::print(!volume.settings.skips_backups))
-        .line("protect", yes_no::print(volume.is_protected))
-        .optional_line("operation", volume.operation())
-        .line("owner", &volume.owner)
-        .line("version", volume.version)
-        .line("created", rfc3339(volume.created.millis()))
-        .line("changed", rfc3339(volume.changed.millis()))
-        .optional_line("error", volume.error.as_deref());
+        .line("id", view.id)
+        .line("name", view.name)
+        .line("state", view.state)
+        .line("size", size::print(view.size))
+        .optional_line("vm", view.vm)
+        .optional_line("node", view.node)
+        .optional_line("moving-to", view.moving_to)
+        .line("storage", view.storage)
+        .line("storage-name", view.storage_name)
+        .line("directory", view.directory)
+        .optional_line("identity", view.identity)
+        .line("snapshots", view.snapshots)
+        .line("iops", view.iops)
+        .line("bandwidth", size::print(view.bandwidth))
+        .line("backup", yes_no::print(view.backup))
+        .line("protect", yes_no::print(view.protect))
+        .optional_line("operation", view.operation)
+        .line("owner", view.owner)
+        .line("version", view.version)
+        .line("created", view.created)
+        .line("changed", view.changed)
+        .optional_line("error", view.error);
     Ok(text.print())
 }
 
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let types = json::Types {
-        strings: "node moving-to error",
-        numbers: "id size vm snapshots iops bandwidth operation version",
-        flags: "backup protect",
-        ..json::Types::default()
-    };
-    Ok(types.print(&status(request)?))
+    Ok(json::print_escaped(&view(request.state, volume(request)?)))
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "state", "size", "vm", "node", "owner"]);
     for volume in request.state.volumes.iter() {
+        let view = view(request.state, volume);
         table.row([
-            volume.name.to_string(),
-            volume.state().to_string(),
-            size::print(volume.settings.bytes),
-            volume.vm.map(|vm| vm.to_string()).unwrap_or_default(),
-            node_name(request.state, volume.node).unwrap_or_default().to_owned(),
-            volume.owner.to_string(),
+            view.name,
+            view.state.to_string(),
+            size::print(view.size),
+            cell(view.vm),
+            cell(view.node),
+            view.owner,
         ]);
     }
     Ok(table.print())

@@ -3,7 +3,7 @@
 use super::bulk::{QueueBulkOp, start_bulk_op};
 use super::settings::QueueSettings;
 use crate::machine::transaction::Transaction;
-use crate::{EventKind, Jobs, QueueVerb, Queues, Reply, RouteQuery, Routes, Subject};
+use crate::{EventKind, QueueVerb, Queues, Reply, RouteQuery, Routes, Subject};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 
@@ -37,12 +37,6 @@ pub(crate) fn queue_verb(tx: &mut Transaction<'_>, queue_name: &str, verb: &Queu
 impl Queues {
     pub fn settings(&self, name: &str) -> QueueSettings {
         self.ready().settings(name)
-    }
-
-    /// The queue's `status` file, in `key value` lines.
-    pub fn status(&self, jobs: &Jobs, name: &str) -> String {
-        let dead = jobs.count_dead_letters(name);
-        self.ready().status(name).line("dead", dead).print()
     }
 }
 

@@ -20,7 +20,6 @@ use super::{Candidate, Queue, QueuePosition, QueueScan, Readiness, ScanRound, en
 use crate::format::frozen_messages;
 use crate::route::DEFAULT_QUEUE;
 use blixard_text::Refusal;
-use blixard_text::kv::KeyValues;
 use blixard_util::added;
 use blixard_util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
@@ -143,21 +142,6 @@ impl ReadyQueues {
     /// The number of a user's running jobs in a queue.
     pub fn running_of(&self, queue: &str, user: &str) -> u64 {
         self.queues.get(queue).map_or(0, |queue| queue.running_of(user))
-    }
-
-    /// A queue's status, in `key value` lines.
-    pub fn status(&self, queue: &str) -> KeyValues {
-        let ((waiting, running), settings) = (self.counts(queue), self.settings(queue));
-        KeyValues::new()
-            .line("state", if settings.paused { "paused" } else { "open" })
-            .line("waiting", waiting)
-            .line("running", running)
-            .optional_line("running-max", settings.running_max)
-            .optional_line("per-user-max", settings.per_user_max)
-            .optional_line("per-second", settings.per_second)
-            .line("weight", settings.weight)
-            .line("waiting-max", settings.waiting_max)
-            .optional_line("allow-isolation", settings.allowed)
     }
 
     /// Admission control: fails with ENOSPC unless the user may add `count` waiting jobs to this queue. It is checked

@@ -23,7 +23,7 @@ use blixard_text::Refusal;
 use blixard_text::host::HostPattern;
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::fmt;
 use thin_vec::ThinVec;
 
@@ -166,12 +166,12 @@ impl JobSpec {
     }
 
     /// The `spec` object of a job's `json`.
-    pub fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Map<String, Value> {
         let mut object = JobSpec::ATTRIBUTES.json(self);
         // Only routes set these two, so they are not attributes.
         object.insert("adapter".to_owned(), json!(self.adapter));
         object.insert("nodes".to_owned(), json!(self.nodes));
-        Value::Object(object)
+        object
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, Hea
 use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -310,11 +310,11 @@ impl VmSpec {
     }
 
     /// The `spec` object of a VM's `json`.
-    pub fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Map<String, Value> {
         let mut object = VmSpec::ATTRIBUTES.json(self);
         // Unlike the text, the JSON also names the default pool.
         object.insert("pool".to_owned(), self.pool().into());
-        Value::Object(object)
+        object
     }
 }
 

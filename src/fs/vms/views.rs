@@ -1,0 +1,189 @@
+//! Builds the views of a VM.
+
+use super::{devices, warning};
+use crate::core::table::RequestContext;
+use crate::core::views::{build, keyword, non_empty, owned, strings};
+use blixard_api::view;
+use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
+use blixard_text::time::rfc3339;
+use std::borrow::Cow;
+
+/// The VM as `vms/json` has it.
+pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
+    let mut view = without_details(state, vm);
+    view.spec = visible_spec(vm, sees_commands).to_json().into();
+    view.machine = vm.is_active().then(|| machine(vm.effective_spec()));
+    view.identity = Some(vm.identity().to_string());
+    view.instance_id = vm.boot.is_some().then(|| vm.instance_id(state));
+    view.next_image_sha256 = owned(system_sha256(state, vm, &vm.spec));
+    view.snapshots = vm.volume.snapshots.iter().map(snapshot).collect();
+    view
+}
+
+/// Leaves out the fields that are slow to build and that `status` does not show.
+pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
+    let mut view = build!(view::Vm {
+        id: vm.id.0,
+        name: owned(vm.name.as_deref()),
+        state: vm.state_name().as_str().into(),
+        desired: keyword(vm.desired),
+        uncommitted: vm.is_uncommitted(),
+        node: node_name(state, vm.node),
+        node_lost: state.is_on_lost_node(vm),
+        why: owned(vm.placement_reason.as_deref()),
+        pid: vm.run.pid,
+        ip: vm.ip,
+        mac: vm.mac().to_string(),
+        url: state.url(vm),
+        falling_asleep: vm.is_falling_asleep(),
+        waking: vm.is_waking(),
+        started: vm.run.started.map(|at| rfc3339(at.millis())),
+        guest_ready: vm.run.guest_ready,
+        container: vm.is_container(),
+        service: vm.service_state().map(Into::into),
+        health: vm.health().map(keyword),
+        cloud_init: vm.cloud_init_shown().map(|report| keyword(report.status)),
+        parent: owned(state.families.parent(Guest::Vm(vm.id))),
+        children: strings(state.families.children(Guest::Vm(vm.id))),
+        generation: vm.generation,
+        version: vm.version,
+        image_sha256: owned(image_sha256(state, vm)),
+        first_image: owned(vm.first_image.as_deref()),
+        machine_type: vm.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
+        cpu_model: owned(cpu_model(vm)),
+        next_start: vm.next_start(state.rules()),
+        disk_missing: vm.volume.is_lost(),
+        storage: vm.volume.shared_storage.as_ref().map(|_| "shared".to_owned()),
+        storage_name: vm.spec.disk_bytes.map(|_| storage::name_of(vm.volume.shared_storage.as_deref()).to_owned()),
+        last_backup: vm.backups.first().map(|_| vm.last_backup_ms().map_or("never".to_owned(), rfc3339)),
+        backup_error: owned(vm.backup_error()),
+        next_snapshot: next_snapshot(state, vm),
+        expires: vm.expires_at_ms.map(rfc3339),
+        saved_memory: vm.resume.as_ref().map(|resume| resume.memory.bytes()),
+        owner: vm.owner.to_string(),
+        set: owned(state.set_of(&Subject::Vm(vm.id))),
+        ssh_keys: vm.ssh_key_changes.as_ref().map(|changes| changes.status()),
+        created: rfc3339(vm.created.millis()),
+        changed: rfc3339(vm.changed.millis()),
+        failures: vm.retries.failures,
+        retry: vm.retries.due_ms.map(rfc3339),
+        error: owned(vm.error.as_deref()),
+    });
+    add_operations(&mut view, state, vm);
+    devices::add_to_view(&mut view, state, vm);
+    view
+}
+
+fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
+    let operations = &vm.operations;
+    view.operations = operations.iter().filter_map(|operation| Some(operation.id?.0)).collect();
+    view.moving_to = node_name(state, operations.reserved());
+    view.disk_from = node_name(state, operations.disk_move().map(|disk| disk.from));
+    view.disk_trouble = owned(operations.disk_copy_error());
+    view.disk_job = vm.disk_job_text();
+    view.disk_job_error = owned(operations.last.disk_job_error.as_deref());
+    view.migration_error = owned(operations.last.migration_error.as_deref());
+    if let Some(write) = operations.disk_write() {
+        view.disk_write = Some(keyword(write.status));
+        view.disk_write_error = non_empty(&write.error);
+    }
+    if let Some(migration) = operations.migration() {
+        let progress = migration.progress;
+        view.migration = Some(keyword(progress.phase));
+        view.migration_to = node_name(state, Some(migration.target));
+        view.migration_sent = Some(progress.sent_bytes);
+        view.migration_remaining = Some(progress.remaining_bytes);
+        view.migration_throttle = Some(progress.throttle_percent.into()).filter(|percent| *percent > 0);
+    }
+}
+
+/// Adds the messages that only the VM's own files have.
+pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm: &Vm) {
+    view.warning = warning::of(request.state, vm);
+    // They may quote the user data.
+    if let Some(report) = vm.cloud_init_shown()
+        && request.reader().sees_data_in(vm)
+    {
+        view.cloud_init_errors = non_empty(&report.errors);
+        view.cloud_init_warnings = non_empty(&report.warnings);
+    }
+}
+
+pub(super) fn row(state: &State, vm: &Vm) -> view::VmRow {
+    build!(view::VmRow {
+        id: vm.id.0,
+        name: owned(vm.name.as_deref()),
+        state: vm.state_name().as_str().into(),
+        node: node_name(state, vm.node),
+        ip: vm.ip,
+        created: rfc3339(vm.created.millis()),
+        health: vm.health().map(keyword),
+        owner: vm.owner.to_string(),
+        tags: vm.spec.tags.to_vec(),
+        users: vm.spec.users.to_vec(),
+        service: vm.service_state().map(Into::into),
+        node_lost: state.is_on_lost_node(vm),
+    })
+}
+
+pub(super) fn snapshot(snapshot: &Snapshot) -> view::Snapshot {
+    build!(view::Snapshot {
+        name: snapshot.name.to_string(),
+        state: keyword(snapshot.phase),
+        created: rfc3339(snapshot.created.millis()),
+        origin: keyword(snapshot.origin),
+        frozen: snapshot.was_frozen,
+        disk: snapshot.disk_bytes,
+        stored: snapshot.stored_bytes,
+        id: snapshot.id.0,
+        memory: snapshot.memory.as_ref().map(|memory| memory.bytes()),
+    })
+}
+
+fn machine(spec: &VmSpec) -> view::Machine {
+    build!(view::Machine {
+        image: spec.image.clone(),
+        cpus: spec.cpus,
+        memory: spec.memory_bytes,
+        ha: spec.ha.to_string(),
+    })
+}
+
+/// The spec as a reader sees it. `env=` and the commands of checks are for those who may run commands in the guest.
+pub(super) fn visible_spec(vm: &Vm, sees_commands: bool) -> Cow<'_, VmSpec> {
+    let mut spec = Cow::Borrowed(&*vm.spec);
+    if sees_commands {
+        return spec;
+    }
+    if spec.checks.iter().any(|check| matches!(check, HealthCheck::Exec { .. })) {
+        spec.to_mut().checks = vm.spec.checks.iter().map(HealthCheck::redacted).collect();
+    }
+    if !spec.service.env.is_empty() {
+        spec.to_mut().service.env.clear();
+    }
+    spec
+}
+
+/// That of the image that `set image=` has chosen in this spec.
+fn system_sha256<'a>(state: &'a State, vm: &Vm, spec: &VmSpec) -> Option<&'a str> {
+    Some(&state.images.named(vm.system_image(spec)?)?.sha256)
+}
+
+fn image_sha256<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a str> {
+    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.as_ref()?.sha256))
+}
+
+/// The model that the guest has, or else the one that is set for its next start.
+fn cpu_model(vm: &Vm) -> Option<&str> {
+    let running = vm.run.hardware.as_ref().filter(|_| vm.is_active());
+    running.map(|hardware| hardware.cpu_model.as_str()).or(vm.effective_spec().cpu_model.as_deref())
+}
+
+fn next_snapshot(state: &State, vm: &Vm) -> Option<String> {
+    let wall = state.clocks.wall();
+    Some(rfc3339(wall.wall_ms(vm.next_snapshot_ms(wall)?)))
+}
+
+fn node_name(state: &State, node: Option<NodeId>) -> Option<String> {
+    Some(state.nodes.get(node?)?.name.clone())
+}
