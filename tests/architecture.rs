@@ -17,21 +17,30 @@ const LAYERS: &[(&str, &[&str])] = &[
         "engine::storage",
         &["engine::failure", "engine::log", "engine::state", "engine::host::files", "engine::host::sparse"],
     ),
+    // Programs link the library, so it has no part of the server.
+    ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
-    ("cli", &["backup", "client", "ninep", "userdata"]),
-    ("cli::args", &["backup", "cli", "client", "cluster", "config", "engine::host::fence"]),
-    ("cli::dispatch", &["backup", "cli", "client", "cluster", "config", "engine", "gateway", "ninep", "oci", "serve"]),
-    ("cli::doctor", &["cli", "client", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"]),
-    ("cli::guest_access::cpu", &["cli", "client", "ninep", "share"]),
-    ("cli::guest_access::share", &["cli", "client", "ninep", "share"]),
-    ("cli::guest_access::ssh", &["cli", "client", "guest::ssh_keys", "ninep"]),
-    ("cli::kind", &["client", "fs::reference"]),
+    ("cli", &["backup", "client", "command", "ninep", "userdata"]),
+    ("cli::args", &["backup", "cli", "client", "command", "cluster", "config", "engine::host::fence"]),
+    (
+        "cli::dispatch",
+        &["backup", "cli", "client", "command", "cluster", "config", "engine", "gateway", "ninep", "oci", "serve"],
+    ),
+    (
+        "cli::doctor",
+        &["cli", "client", "command", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"],
+    ),
+    ("cli::guest_access::cpu", &["cli", "client", "command", "ninep", "share"]),
+    ("cli::guest_access::share", &["cli", "client", "command", "ninep", "share"]),
+    ("cli::guest_access::ssh", &["cli", "client", "command", "guest::ssh_keys", "ninep"]),
+    ("cli::kind", &["client", "command", "fs::reference"]),
     ("cli::login", &["cli", "cluster::ca", "ninep"]),
-    ("cli::mount", &["cli", "client", "fs::fuse", "fs::remote", "ninep"]),
+    ("cli::mount", &["cli", "client", "command", "fs::fuse", "fs::remote", "ninep"]),
     (
         "backup",
         &[
             "client",
+            "command",
             "cluster::restore",
             "engine::local::backup_job",
             "engine::state::backup",
@@ -41,7 +50,10 @@ const LAYERS: &[(&str, &[&str])] = &[
             "userdata",
         ],
     ),
-    ("backup::plan", &["backup", "client", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"]),
+    (
+        "backup::plan",
+        &["backup", "client", "command", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"],
+    ),
 ];
 
 /// Libraries that are confined to a part of a crate, so that they can be replaced.

@@ -4,6 +4,23 @@ use crate::errno::{self, Code};
 use blixard_text::one_line;
 use std::fmt;
 
+/// The attributes that can cause a `warning` in a VM's status.
+pub const WARNED_ATTRIBUTES: &[&str] = &[
+    "image",
+    "mount",
+    "after",
+    "anti-affinity",
+    "node",
+    "arch",
+    "labels",
+    "publish",
+    "users",
+    "http",
+    "public",
+    "host",
+    "idle",
+];
+
 /// One line of the reply, without its newline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

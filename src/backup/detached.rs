@@ -3,8 +3,8 @@
 use super::inventory::check_not_lost;
 use super::vm_json::VmJson;
 use super::volume_json::VolumeJson;
+use blixard_client::Cluster;
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
-use blixard_ninep::client::Client;
 use blixard_text::{attrs::quote, size};
 
 use super::download::{Download, reusable_index};
@@ -14,11 +14,11 @@ use super::save::{ByPlan, cluster_ms, remove_bases};
 use super::store::Store;
 use super::upload::{Upload, write_volume};
 use super::{read, settle};
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
+use blixard_command::failure::{Failure, at};
+use blixard_command::json::Object;
 
 /// A volume that has been deleted, or has no data yet, needs no backup.
-pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
+pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
     read(client, "sync").await?;
     let Some(volume) = VolumeJson::read(client, name).await?.filter(|volume| !volume.is_blank()) else {
         return Ok(());
@@ -59,7 +59,7 @@ pub(super) async fn save(client: &Client, store: &Store, name: &str, plan: ByPla
 
 /// Writes a verified backup to the volume `name`. One that is created stays unusable until it is complete.
 pub(super) async fn restore(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     manifest: &Manifest,
     name: &str,
@@ -96,18 +96,18 @@ pub(super) async fn restore(
 }
 
 /// Puts a blank volume in the place of one that has no data.
-async fn recreate(client: &Client, old: &VolumeJson, saved: &SavedVolume) -> Result<(), Failure> {
+async fn recreate(client: &Cluster, old: &VolumeJson, saved: &SavedVolume) -> Result<(), Failure> {
     let name = &old.name;
     if has_rules(client, RULES_VOLUME_LIFECYCLE).await? {
         let line = format!("name={name} data=restore size={}\n", size::print(old.size.max(saved.size)));
         return Upload::open(client, "volumes/new").await?.send(line.as_bytes()).await;
     }
     let directory = format!("volumes/{name}");
-    client.remove(&directory).await.map_err(at(&directory))?;
+    client.ninep().remove(&directory).await.map_err(at(&directory))?;
     create(client, saved, name, Some(&old.owner)).await
 }
 
-async fn create(client: &Client, settings: &SavedVolume, name: &str, owner: Option<&str>) -> Result<(), Failure> {
+async fn create(client: &Cluster, settings: &SavedVolume, name: &str, owner: Option<&str>) -> Result<(), Failure> {
     let mut line = format!(
         "name={} data=later size={} iops={} bandwidth={}",
         quote(name),

@@ -9,8 +9,8 @@ use super::inventory::Inventory;
 use super::retention::Retention;
 use super::store::{IfLocked, MANIFESTS, Store, file_error};
 use super::{offsite, prune};
-use blixard_client::failure::Failure;
-use blixard_client::output::print;
+use blixard_command::failure::Failure;
+use blixard_command::output::print;
 
 #[derive(Debug, Clone, Subcommand)]
 pub enum DirectoryCommand {

@@ -2,13 +2,14 @@
 
 use std::fmt::Display;
 
-use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_client::Cluster;
+use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::chunk_request::{CHUNK_BYTES, ChunkRequest, SEGMENT_BYTES};
 
 use super::manifest::{ChunkId, Disk, Index, parse_index, print_index};
 use super::store::{FILE_BYTES_MAX, Store};
-use blixard_client::failure::{Failure, at};
+use blixard_command::failure::{Failure, at};
 
 /// If more chunks of a segment have changed, their hashes are asked for first: many may be zeros, as after a trim.
 const CHANGED_CHUNKS_MAX: usize = 256;
@@ -31,8 +32,8 @@ pub(super) struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    pub(super) async fn open(client: &Client, store: &'a Store, path: String) -> Result<Download<'a>, Failure> {
-        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+    pub(super) async fn open(client: &Cluster, store: &'a Store, path: String) -> Result<Download<'a>, Failure> {
+        let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
         Ok(Download { store, file, path, transfer: Transfer::default() })
     }
 

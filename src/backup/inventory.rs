@@ -4,8 +4,8 @@ use super::operation::parse_json;
 use super::vm_json::VmJson;
 use super::volume_json::VolumeJson;
 use super::{explained, read_if_exists};
-use blixard_client::failure::{Failure, at};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
 use blixard_text::Code;
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    pub(super) async fn read(client: &Client) -> Result<Inventory, Failure> {
+    pub(super) async fn read(client: &Cluster) -> Result<Inventory, Failure> {
         let mut inventory = Inventory::default();
         // An owner may just have been changed through another node.
         read_optional(client, "sync").await?;
@@ -72,25 +72,25 @@ impl Inventory {
     }
 }
 
-async fn read_list<T: serde::de::DeserializeOwned>(client: &Client, path: &str) -> Result<Vec<T>, Failure> {
+async fn read_list<T: serde::de::DeserializeOwned>(client: &Cluster, path: &str) -> Result<Vec<T>, Failure> {
     read_optional(client, path).await?.map_or(Ok(Vec::new()), |json| parse_json(path, &json))
 }
 
 /// An older release lacks some of the files, and a confined user may not read them.
-async fn read_optional(client: &Client, path: &str) -> Result<Option<Vec<u8>>, Failure> {
-    match client.read_all(path).await {
+async fn read_optional(client: &Cluster, path: &str) -> Result<Option<Vec<u8>>, Failure> {
+    match client.ninep().read_all(path).await {
         Err(error) if error.is_refused_with(Code::NotFound) || error.is_refused_with(Code::Denied) => Ok(None),
         read => read.map(Some).map_err(at(path)),
     }
 }
 
 /// Has the node of a VM or volume look for its files, and returns what is gone. An unused disk then counts as missing.
-pub(super) async fn find_loss(client: &Client, directory: &str) -> Result<Option<String>, Failure> {
+pub(super) async fn find_loss(client: &Cluster, directory: &str) -> Result<Option<String>, Failure> {
     let text = explained(client, read_if_exists(client, &format!("{directory}/lost"))).await?;
     Ok(text.unwrap_or_default().lines().next().map(str::to_owned))
 }
 
-pub(super) async fn check_not_lost(client: &Client, directory: &str) -> Result<(), Failure> {
+pub(super) async fn check_not_lost(client: &Cluster, directory: &str) -> Result<(), Failure> {
     match find_loss(client, directory).await? {
         Some(loss) => Err(Failure::Vm(format!("{directory}: {loss}; see 'blixard restore-vm --missing'"))),
         None => Ok(()),

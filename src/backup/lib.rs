@@ -27,10 +27,10 @@ mod verify;
 mod vm_json;
 mod volume_json;
 
-use blixard_client::failure::{Failure, at, explained};
-use blixard_client::json::settle;
-use blixard_client::output::print_error as note;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at, explained};
+use blixard_command::json::settle;
+use blixard_command::output::print_error as note;
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
 
@@ -38,7 +38,7 @@ const INTERRUPTED: &str = "interrupted";
 
 /// Like [`explained`], but a signal ends the work.
 async fn interruptible<T>(
-    client: &Client,
+    client: &Cluster,
     signals: &mut ShutdownSignals,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
@@ -48,13 +48,13 @@ async fn interruptible<T>(
     }
 }
 
-async fn read(client: &Client, path: &str) -> Result<Vec<u8>, Failure> {
-    client.read_all(path).await.map_err(at(path))
+async fn read(client: &Cluster, path: &str) -> Result<Vec<u8>, Failure> {
+    client.ninep().read_all(path).await.map_err(at(path))
 }
 
 /// A text file, or `None` if it does not exist.
-async fn read_if_exists(client: &Client, path: &str) -> Result<Option<String>, Failure> {
-    match client.read_all(path).await {
+async fn read_if_exists(client: &Cluster, path: &str) -> Result<Option<String>, Failure> {
+    match client.ninep().read_all(path).await {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.is_refused_with(Code::NotFound) => Ok(None),
         Err(error) => Err(at(path)(error)),

@@ -2,9 +2,10 @@
 
 use super::manifest::SavedVolume;
 use super::{explained, read};
-use blixard_client::failure::{Failure, at};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
 use blixard_engine_state::rules::RULES_VOLUMES;
-use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::{attrs, kv};
 use serde::Deserialize;
@@ -39,11 +40,11 @@ pub(super) struct Subject {
 }
 
 /// False until every node has been upgraded to a release with operations.
-pub async fn is_supported(client: &Client) -> Result<bool, Failure> {
+pub async fn is_supported(client: &Cluster) -> Result<bool, Failure> {
     has_rules(client, RULES_VOLUMES).await
 }
 
-pub(super) async fn has_rules(client: &Client, wanted: u8) -> Result<bool, Failure> {
+pub(super) async fn has_rules(client: &Cluster, wanted: u8) -> Result<bool, Failure> {
     let version = read(client, "version").await?;
     Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(wanted))
 }
@@ -55,7 +56,7 @@ pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Resul
 impl Operation {
     /// Writes the verb with those attributes that have a value.
     pub(super) async fn start(
-        client: &Client,
+        client: &Cluster,
         path: &str,
         verb: &str,
         attributes: &[(&str, Option<&str>)],
@@ -63,7 +64,7 @@ impl Operation {
         let words = attributes.iter().filter_map(|(key, value)| Some(format!(" {key}={}", attrs::quote((*value)?))));
         let line = format!("{verb}{}\n", words.collect::<String>());
         explained(client, async {
-            let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
+            let file = client.ninep().open(path, open::READ_WRITE).await.map_err(at(path))?;
             file.write(0, line.as_bytes()).await.map_err(at(path))?;
             let mut subject: Subject = parse_json(path, &file.read(0).await.map_err(at(path))?)?;
             let volumes = std::mem::take(&mut subject.volumes);

@@ -7,7 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use blixard_client::json::Object;
+use blixard_client::Cluster;
+use blixard_command::json::Object;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, Selection};
 use blixard_engine_state::VmId;
 use blixard_engine_state::backup::{PlanReport, WARNINGS_MAX};
@@ -30,8 +31,8 @@ use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, f
 use super::verify::{list, list_originals, verify, verify_cluster};
 use super::vm_json::VmJson;
 use super::{detached, mount, note, prune, read_if_exists};
-use blixard_client::failure::{Failure, at, explained};
-use blixard_client::output::print;
+use blixard_command::failure::{Failure, at, explained};
+use blixard_command::output::print;
 
 /// A node serves four readers of disks, and one is left for users.
 const VMS_AT_ONCE: usize = 3;
@@ -47,21 +48,21 @@ pub async fn main() -> Result<(), Failure> {
     report(&PlanReport::Ended { error: outcome.err().map(|failure| failure.to_string()) })
 }
 
-async fn connect() -> io::Result<(BackupJob, Client)> {
+async fn connect() -> io::Result<(BackupJob, Cluster)> {
     rustix::stdio::dup2_stderr(io::stdout())?;
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     let mut socket = UnixStream::from_std(socket)?;
     let mut job = vec![0; socket.read_u32().await? as usize];
     socket.read_exact(&mut job).await?;
-    Ok((serde_json::from_slice(&job)?, Client::from_stream(socket, MSIZE_MAX).await.map_err(io::Error::other)?))
+    Ok((serde_json::from_slice(&job)?, Client::from_stream(socket, MSIZE_MAX).await.map_err(io::Error::other)?.into()))
 }
 
 fn report(report: &PlanReport) -> Result<(), Failure> {
     print(format!("{}\n", serde_json::json!(report)).as_bytes())
 }
 
-async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
+async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
     let dir = Path::new(&job.spec.dir);
     let mount = mount::check(dir, job.mount.as_deref())?;
     match &job.action {
@@ -104,7 +105,7 @@ async fn run(client: &Client, job: &BackupJob) -> Result<(), Failure> {
 }
 
 /// Saves one VM with the rights of the user who asks.
-async fn save_between_runs(client: &Client, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
+async fn save_between_runs(client: &Cluster, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
     let vm = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await?;
     check_has_disks(client, &vm).await?;
     let store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
@@ -125,7 +126,7 @@ async fn save_between_runs(client: &Client, job: &BackupJob, id: &str, last_run_
 }
 
 /// The backup of a lost disk would be empty, and would make good ones expire.
-async fn check_has_disks(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+async fn check_has_disks(client: &Cluster, vm: &VmJson) -> Result<(), Failure> {
     if vm.disk_missing {
         return Err(Failure::Vm("its disk is missing".to_owned()));
     }
@@ -137,7 +138,7 @@ async fn check_has_disks(client: &Client, vm: &VmJson) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn visible_backups(client: &Client, job: &BackupJob, store: &Store) -> Result<Catalog, Failure> {
+async fn visible_backups(client: &Cluster, job: &BackupJob, store: &Store) -> Result<Catalog, Failure> {
     let mut catalog = Catalog::read(store, Inventory::read(client).await?)?;
     if let Some(user) = &job.owner {
         catalog.restrict(&job.key, user);
@@ -174,7 +175,7 @@ fn summarize(errors: &[String]) -> Result<(), Failure> {
 }
 
 struct Run<'a> {
-    client: &'a Client,
+    client: &'a Cluster,
     job: &'a BackupJob,
     selection: &'a Selection,
     store: Store,
@@ -295,7 +296,7 @@ impl Run<'_> {
     }
 
     async fn download_cluster(&self, path: &Path) -> Result<(), Failure> {
-        let source = self.client.open("backup", open::READ_ONLY).await.map_err(at("backup"))?;
+        let source = self.client.ninep().open("backup", open::READ_ONLY).await.map_err(at("backup"))?;
         let mut file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(path).map_err(file_error(path))?;
         let mut offset = 0;

@@ -12,7 +12,7 @@ use super::manifest::{ChunkId, now_ms, parse_ms, subject_of, time_of};
 use super::note;
 use super::retention::Retention;
 use super::store::{CHUNKS, CLUSTERS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 
 /// The backups of one plan, or those of no plan, that none of their disks needs.
 pub(super) fn expired(

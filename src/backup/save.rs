@@ -6,12 +6,12 @@ use super::operation::{self, Operation, Subject};
 use super::store::{IfLocked, Store};
 use super::vm_json::VmJson;
 use super::{interruptible, note, read, request};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::progress::with_spinner;
-use blixard_client::vm::{parse_vm, write};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::json::Object;
+use blixard_command::output::print;
+use blixard_command::progress::with_spinner;
+use blixard_command::vm::{parse_vm, write};
 use blixard_text::kv::KeyValues;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -50,7 +50,7 @@ pub(super) struct Saved {
     snapshot: Option<String>,
 }
 
-pub async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
+pub async fn run(client: &Cluster, arguments: &Backup) -> Result<(), Failure> {
     if arguments.plan {
         let path = format!("backups/{}/save", arguments.dir.display());
         let vm = &arguments.vm;
@@ -82,7 +82,7 @@ pub async fn run(client: &Client, arguments: &Backup) -> Result<(), Failure> {
 }
 
 pub(super) async fn save(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     vm: VmJson,
     plan: Option<ByPlan<'_>>,
@@ -118,14 +118,14 @@ pub(super) async fn save(
 }
 
 /// A confined user cannot read it, and has only the local clock.
-pub(super) async fn cluster_ms(client: &Client) -> u64 {
+pub(super) async fn cluster_ms(client: &Cluster) -> u64 {
     let clock = Object::read_lines(client, "clock").await.unwrap_or_default();
     parse_ms(clock.get("newest_entry")).unwrap_or_else(now_ms)
 }
 
 /// Copies the disks and the firmware state. Returns the name of the temporary snapshot.
 async fn save_disks(
-    client: &Client,
+    client: &Cluster,
     id: &str,
     store: &Store,
     manifest: &mut Manifest,
@@ -167,7 +167,7 @@ async fn save_disks(
     Ok((snapshot, transfer))
 }
 
-async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
+async fn start(client: &Cluster, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
     // A plan retries instead, and so learns at once of a storage that is down.
     let vm = VmJson::within(client, id, IDLE_MINUTES_MAX, |vm| vm.is_idle() || plan.is_some()).await?;
     if operation::is_supported(client).await? {
@@ -183,7 +183,7 @@ async fn start(client: &Client, id: &str, plan: Option<ByPlan<'_>>) -> Result<(O
 }
 
 /// The snapshots that plans keep must not stand in the way of a replacement.
-pub(super) async fn remove_bases(client: &Client, vm: &VmJson) {
+pub(super) async fn remove_bases(client: &Cluster, vm: &VmJson) {
     if vm.is_off()
         && !vm.disk_missing
         && let Err(failure) = remove_snapshots_of_backups(client, vm).await
@@ -192,7 +192,7 @@ pub(super) async fn remove_bases(client: &Client, vm: &VmJson) {
     }
 }
 
-async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(), Failure> {
+async fn remove_snapshots_of_backups(client: &Cluster, vm: &VmJson) -> Result<(), Failure> {
     let id = &vm.id.to_string();
     for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
         write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;
@@ -201,7 +201,7 @@ async fn remove_snapshots_of_backups(client: &Client, vm: &VmJson) -> Result<(),
     Ok(())
 }
 
-async fn await_removal(client: &Client, id: &str, snapshot: &str) -> Result<(), Failure> {
+async fn await_removal(client: &Cluster, id: &str, snapshot: &str) -> Result<(), Failure> {
     let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing") && vm.is_idle()).await?;
     match vm.snapshot_state(snapshot) {
         None => Ok(()),

@@ -6,7 +6,7 @@ use super::manifest::{Manifest, Volume, now_ms, parse_ms};
 use super::note;
 use super::store::Store;
 use super::vm_json::VmJson;
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::duration;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

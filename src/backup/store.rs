@@ -1,7 +1,7 @@
 //! A backup directory: `chunks/XX/SHA256`, each a zstd frame, and `manifests/VM@TIME`.
 
 use super::manifest::{ChunkId, Index, Manifest, parse_index, subject_of};
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_util::atomic_file;
 use std::cell::Cell;

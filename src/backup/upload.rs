@@ -4,9 +4,10 @@ use super::manifest::{Disk, Manifest, SavedVolume, Volume};
 use super::qcow2::Layout;
 use super::store::Store;
 use super::{note, read, settle};
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_ninep::client::{Client, ClientFile};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::json::Object;
+use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 const FORWARDED_WRITE_BYTES: usize = 64 << 10;
 
 pub(super) async fn write_userdata(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     manifest: &Manifest,
     id: &str,
@@ -32,7 +33,7 @@ pub(super) async fn write_userdata(
 }
 
 /// Writes the first disk and the firmware state.
-pub(super) async fn write_disk(client: &Client, store: &Store, manifest: &Manifest, id: &str) -> Result<(), Failure> {
+pub(super) async fn write_disk(client: &Cluster, store: &Store, manifest: &Manifest, id: &str) -> Result<(), Failure> {
     let Some(disk) = &manifest.disk else { return Ok(()) };
     send_disk(Upload::open(client, &format!("vms/{id}/disk")).await?, store, disk).await?;
     // Another node may have the disk, and this one must have seen the write begin.
@@ -54,7 +55,7 @@ pub(super) async fn write_disk(client: &Client, store: &Store, manifest: &Manife
 
 /// Writes each saved volume to the target with its serial. The end of the operation checks the outcomes.
 pub(super) async fn write_volumes(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     manifest: &Manifest,
     targets: &[SavedVolume],
@@ -73,7 +74,7 @@ pub(super) async fn write_volumes(
 }
 
 /// The volume's status has the outcome.
-pub(super) async fn write_volume(client: &Client, store: &Store, disk: &Disk, name: &str) -> Result<(), Failure> {
+pub(super) async fn write_volume(client: &Cluster, store: &Store, disk: &Disk, name: &str) -> Result<(), Failure> {
     let directory = format!("volumes/{name}");
     settle(client, &directory).await?;
     send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
@@ -109,8 +110,8 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    pub(super) async fn open(client: &Client, path: &str) -> Result<Upload, Failure> {
-        let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+    pub(super) async fn open(client: &Cluster, path: &str) -> Result<Upload, Failure> {
+        let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
         Ok(Upload { file, path: path.to_owned(), offset: 0 })
     }
 

@@ -1,9 +1,9 @@
 //! The parts of `vms/ID/json` that backups and restores need.
 
 use super::operation::parse_json;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::json::Object;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use serde::Deserialize;
@@ -58,9 +58,9 @@ pub(super) struct SnapshotJson {
 }
 
 impl VmJson {
-    pub(super) async fn read(client: &Client, vm: &str) -> Result<VmJson, Failure> {
+    pub(super) async fn read(client: &Cluster, vm: &str) -> Result<VmJson, Failure> {
         let path = format!("vms/{vm}/json");
-        match client.read_all(&path).await {
+        match client.ninep().read_all(&path).await {
             Err(error) if error.is_refused_with(Code::NotFound) => {
                 Err(Failure::Vm(format!("VM '{vm}' was not found; 'blixard status' lists the VMs")))
             }
@@ -69,9 +69,9 @@ impl VmJson {
     }
 
     /// Follows the VM until it satisfies `is_done`. `wait` would also wait for a VM that keeps failing to start.
-    pub(super) async fn when(client: &Client, id: &str, is_done: impl Fn(&VmJson) -> bool) -> Result<VmJson, Failure> {
+    pub(super) async fn when(client: &Cluster, id: &str, is_done: impl Fn(&VmJson) -> bool) -> Result<VmJson, Failure> {
         let path = format!("vms/{id}/events");
-        let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let events = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         loop {
             let vm = VmJson::read(client, id).await?;
             if is_done(&vm) {
@@ -90,7 +90,7 @@ impl VmJson {
 
     /// Like [`VmJson::when`], but gives up on a storage that hangs.
     pub(super) async fn within(
-        client: &Client,
+        client: &Cluster,
         id: &str,
         minutes: u64,
         is_done: impl Fn(&VmJson) -> bool,
@@ -103,7 +103,7 @@ impl VmJson {
     }
 
     /// False if the user may not see the node.
-    async fn is_node_down(&self, client: &Client) -> bool {
+    async fn is_node_down(&self, client: &Cluster) -> bool {
         let Some(node) = &self.node else { return false };
         let status = Object::read_if_exists(client, &format!("nodes/{node}")).await;
         status.ok().flatten().is_some_and(|status| matches!(status.get("state"), "down" | "lost"))

@@ -2,8 +2,8 @@
 
 use super::operation::parse_json;
 use super::read_if_exists;
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -25,7 +25,7 @@ pub(super) struct VolumeJson {
 }
 
 impl VolumeJson {
-    pub(super) async fn read(client: &Client, name: &str) -> Result<Option<VolumeJson>, Failure> {
+    pub(super) async fn read(client: &Cluster, name: &str) -> Result<Option<VolumeJson>, Failure> {
         let path = format!("volumes/{name}/json");
         read_if_exists(client, &path).await?.map(|json| parse_json(&path, json.as_bytes())).transpose()
     }

@@ -2,9 +2,10 @@
 
 use super::files::{self, WaitTimeout};
 use super::{context, guest_access, history, image, jobs, secret, specs, vms};
-use blixard_client::failure::{Failure, at, explained};
-use blixard_client::text::cat;
-use blixard_ninep::client::{Client, ClientOptions, NodeList};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, explained};
+use blixard_command::text::cat;
+use blixard_ninep::client::{ClientOptions, NodeList};
 use clap::{Args, Subcommand};
 use rustix::fs::{MemfdFlags, Mode};
 use std::fs::File;
@@ -91,9 +92,13 @@ impl ConnectArgs {
     }
 
     /// Connects to the first node that answers.
-    pub(super) async fn connect(&self, large_messages: bool) -> Result<Client, Failure> {
+    pub(super) async fn connect(&self, large_messages: bool) -> Result<Cluster, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
-        nodes.connect(&ClientOptions { large_messages, ..options }).await.map_err(|error| Failure::Connect { error })
+        nodes
+            .connect(&ClientOptions { large_messages, ..options })
+            .await
+            .map(Cluster::from)
+            .map_err(|error| Failure::Connect { error })
     }
 }
 
@@ -306,7 +311,7 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
     explained(&client, dispatch(at, &client, verb)).await
 }
 
-async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientCommand) -> Result<ExitCode, Failure> {
+async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientCommand) -> Result<ExitCode, Failure> {
     let done = match verb {
         ClientCommand::Vm(verb) => return vms::run(client, verb).await,
         ClientCommand::Run(run) => return jobs::run(client, run).await,
@@ -347,7 +352,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Client, verb: &ClientComman
         ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,
         ClientCommand::Cat { sync, paths } => {
             if *sync {
-                client.read_all("sync").await.map_err(at("sync"))?;
+                client.read("sync").await?;
             }
             cat(client, paths).await
         }

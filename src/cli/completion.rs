@@ -110,7 +110,7 @@ fn list(directory: &str) -> Vec<ListedEntry> {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
     let listing = async {
         let client = typed_connect_args()?.connect(false).await.ok()?;
-        client.list(directory).await.ok()
+        client.ninep().list(directory).await.ok()
     };
     let entries = runtime.block_on(async { tokio::time::timeout(NODE_TIMEOUT, listing).await });
     // Do not wait for an abandoned host name lookup.

@@ -1,9 +1,10 @@
 //! `blixard dashboard`: prints a one-time URL that logs a browser in.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::print;
-use blixard_client::text::quote_attribute;
-use blixard_ninep::client::{Client, ClientError};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::quote_attribute;
+use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use clap::Args;
@@ -18,9 +19,9 @@ pub(super) struct DashboardArgs {
     user: Option<String>,
 }
 
-pub(super) async fn run(client: &Client, args: &DashboardArgs) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, args: &DashboardArgs) -> Result<(), Failure> {
     let user = args.user.as_ref().map(|user| quote_attribute(&format!("user={user}"))).unwrap_or_default();
-    let file = client.open(PATH, open::READ_WRITE).await.map_err(open_failure)?;
+    let file = client.ninep().open(PATH, open::READ_WRITE).await.map_err(open_failure)?;
     file.write(0, format!("issue {user}\n").as_bytes()).await.map_err(at(PATH))?;
     print(&file.read_all().await.map_err(at(PATH))?)
 }

@@ -5,9 +5,9 @@ use super::args::{Command, CommandLine, Internal, NodeFlags};
 use super::client::{self, ClientCommand, ConnectArgs};
 use super::guest_access::holder;
 use super::{context, mount, mount_helper, proxy, top, users};
-use blixard_client::failure::explained;
-use blixard_client::output::print_error;
 use blixard_cluster::{bootstrap, ca, key, restore};
+use blixard_command::failure::explained;
+use blixard_command::output::print_error;
 use blixard_config::Config;
 use blixard_engine::storage::archive;
 use blixard_engine_adapters::process::shim;
@@ -106,7 +106,7 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
         Internal::ConvertContainer { bytes_max, tag } => exit_code(
             blixard_oci::convert(Path::new("/input"), "/output", tag.as_deref(), bytes_max)
                 .map_err(|error| error.to_string())
-                .and_then(|json| blixard_client::output::print(json.as_bytes()).map_err(|error| error.to_string())),
+                .and_then(|json| blixard_command::output::print(json.as_bytes()).map_err(|error| error.to_string())),
         ),
         Internal::RunQuery => archive::query_main(),
         Internal::Machine { command, save, .. } => runner::run(&command, save),

@@ -1,14 +1,16 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
 use super::{spec_file, userdata};
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::print;
-use blixard_client::text::{print_file, quote_attribute};
-use blixard_client::{json, progress, warnings};
-use blixard_ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::{print, print_array};
+use blixard_command::text::{print_file, quote_attribute};
+use blixard_command::{progress, warnings};
+use blixard_ninep::client::{ClientError, ClientFile, Follow, is_directory};
 use blixard_ninep::linux::{Attributes, mode, open};
 use blixard_ninep::{MSIZE_MAX, Qid};
-use blixard_text::{Code, Refusal, attrs, duration, time};
+use blixard_text::kv::KeyValues;
+use blixard_text::{Code, Refusal, attrs, duration, time, yes_no};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::io::{self, Read};
 use std::time::Duration;
@@ -34,7 +36,7 @@ impl std::str::FromStr for WaitTimeout {
 }
 
 pub(super) async fn new(
-    client: &Client,
+    client: &Cluster,
     kind: &str,
     words: &[String],
     wait: Option<WaitTimeout>,
@@ -51,24 +53,23 @@ pub(super) async fn new(
             line + if closes_input && !has_input { " in=none\n" } else { "\n" }
         }
     };
-    let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+    let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
     let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
     warnings::after_new(client, kind, &text, &numbers).await;
-    let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {
-        let path = format!("{kind}/{number}/wait");
-        let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-        wait_until_settled(&file, &path, wait, &["cancelled", "deleted"]).await?;
+        if let Some(file) = WaitFile::open_if_requested(client, &format!("{kind}/{number}"), wait).await? {
+            file.print_state(&["cancelled", "deleted"]).await?;
+        }
     }
     Ok(())
 }
 
-pub(super) async fn remove(client: &Client, path: &str) -> Result<(), Failure> {
-    match client.remove(path).await {
+pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> {
+    match client.ninep().remove(path).await {
         Err(error)
             if error.is_refused_with(Code::NotFound)
-                && client.stat(&format!("vms/{path}/ctl"), Follow::Last).await.is_ok() =>
+                && client.ninep().stat(&format!("vms/{path}/ctl"), Follow::Last).await.is_ok() =>
         {
             Err(Failure::Vm(format!(
                 "'{path}' was not found: rm takes a path of the tree; to delete the VM, run 'blixard delete {path}'"
@@ -78,36 +79,52 @@ pub(super) async fn remove(client: &Client, path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Reads a `wait` file and prints the state. `fails` lists further states that count as a failure unless the user asked
-/// for them.
-async fn wait_until_settled(
-    file: &ClientFile,
-    path: &str,
-    WaitTimeout(limit): WaitTimeout,
-    fails: &[&str],
-) -> Result<(), Failure> {
-    let label = format!("waiting for {path}");
-    let reading = progress::with_spinner(&label, file.read(0));
-    let line = match limit {
-        None => reading.await,
-        Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitTimedOut {
-            path: path.to_owned(),
-            limit: duration::print(limit.as_millis().try_into().unwrap_or(u64::MAX)),
-        })?,
-    };
-    let line = line.map_err(at(path))?;
-    print(&line)?;
-    // The state of a VM or a job.
-    let line = String::from_utf8_lossy(&line);
-    let state = line.trim();
-    if ["failed", "dead", "timed-out"].contains(&state) || fails.contains(&state) {
-        return Err(Failure::SettledAsFailed { path: path.to_owned(), state: state.to_owned() });
+/// An object's `wait` file, for `--wait`.
+pub(super) struct WaitFile {
+    file: ClientFile,
+    path: String,
+    limit: Option<Duration>,
+}
+
+impl WaitFile {
+    /// Call it before a write, which may rename or delete the object, and must not happen if there is no such file.
+    pub(super) async fn open_if_requested(
+        client: &Cluster,
+        directory: &str,
+        wait: Option<WaitTimeout>,
+    ) -> Result<Option<WaitFile>, Failure> {
+        let Some(WaitTimeout(limit)) = wait else { return Ok(None) };
+        let path = format!("{directory}/wait");
+        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        Ok(Some(WaitFile { file, path, limit }))
     }
-    Ok(())
+
+    /// `fails` lists further states that count as a failure unless the user asked for them.
+    pub(super) async fn print_state(&self, fails: &[&str]) -> Result<(), Failure> {
+        let WaitFile { file, path, limit } = self;
+        let label = format!("waiting for {path}");
+        let reading = progress::with_spinner(&label, file.read(0));
+        let line = match *limit {
+            None => reading.await,
+            Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitTimedOut {
+                path: path.to_owned(),
+                limit: duration::print(limit.as_millis().try_into().unwrap_or(u64::MAX)),
+            })?,
+        };
+        let line = line.map_err(at(path))?;
+        print(&line)?;
+        // The state of a VM or a job.
+        let line = String::from_utf8_lossy(&line);
+        let state = line.trim();
+        if ["failed", "dead", "timed-out"].contains(&state) || fails.contains(&state) {
+            return Err(Failure::SettledAsFailed { path: path.to_owned(), state: state.to_owned() });
+        }
+        Ok(())
+    }
 }
 
 pub(super) async fn write(
-    client: &Client,
+    client: &Cluster,
     path: &str,
     text: Option<&str>,
     append: bool,
@@ -132,18 +149,13 @@ pub(super) async fn write(
     }
     let flags = open::WRITE_ONLY | if append { open::APPEND } else { open::TRUNCATE };
     // Check before the open, because closing a job's `in` file would end its input.
-    let write_max = client.data_bytes_max() as usize;
+    let write_max = client.ninep().data_bytes_max() as usize;
     if data.len() > write_max {
         return Err(Failure::TooLong(write_max));
     }
-    let file = client.open(path, flags).await.map_err(at(path))?;
+    let file = client.ninep().open(path, flags).await.map_err(at(path))?;
     let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
-    let wait_path = format!("{dir}/wait");
-    // Open it before the write, which may rename or delete the object. If there is no `wait` file, nothing is written.
-    let waits = match wait {
-        Some(wait) => Some((wait, client.open(&wait_path, open::READ_ONLY).await.map_err(at(&wait_path))?)),
-        None => None,
-    };
+    let wait_file = WaitFile::open_if_requested(client, dir, wait).await?;
     file.write(0, &data).await.map_err(at(path))?;
     // Closing a job's `in` file ends its input, and closing these others commits them.
     match path.rsplit('/').next() {
@@ -151,8 +163,8 @@ pub(super) async fn write(
         _ => drop(file),
     }
     warnings::after_write(client, path, &data).await;
-    match waits {
-        Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
+    match wait_file {
+        Some(file) => file.print_state(&[]).await,
         None => Ok(()),
     }
 }
@@ -163,8 +175,8 @@ fn is_tofu_state(path: &str) -> bool {
 }
 
 /// Writes a state between two empty writes. The second saves exactly those bytes, or fails if they are incomplete.
-async fn write_tofu_state(client: &Client, path: &str, mut state: impl Read) -> Result<(), Failure> {
-    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+async fn write_tofu_state(client: &Cluster, path: &str, mut state: impl Read) -> Result<(), Failure> {
+    let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
     file.write(0, &[]).await.map_err(at(path))?;
     let mut offset = 0;
     loop {
@@ -185,26 +197,45 @@ pub(super) fn read_stdin() -> Result<Vec<u8>, Failure> {
     Ok(text)
 }
 
-pub(super) async fn status(client: &Client) -> Result<(), Failure> {
-    let status = client.read_all("status").await.map_err(at("status"))?;
-    let list = client.read_all("vms/list").await.map_err(at("vms/list"))?;
+pub(super) async fn status(client: &Cluster) -> Result<(), Failure> {
+    let status = match client.read("status").await {
+        // A confined user has no such file, and finds a few of its lines in `me`.
+        Err(error) if error.code() == Some(Code::NotFound) => {
+            let me = client.me().await?;
+            let lines = KeyValues::new()
+                .optional_line("cluster", me.cluster)
+                .optional_line("node", me.node)
+                .optional_line("seq", me.seq)
+                .optional_line("quorum", me.quorum.map(yes_no::print));
+            lines.print().into_bytes()
+        }
+        read => read?,
+    };
+    let list = client.read("vms/list").await?;
     print(&status)?;
     print(b"\n")?;
     print(&list)
 }
 
-pub(super) async fn status_as_json(client: &Client) -> Result<(), Failure> {
-    let status = client.read_all("json").await.map_err(at("json"))?;
-    let vms = client.open("vms/json", open::READ_ONLY).await.map_err(at("vms/json"))?;
+pub(super) async fn status_as_json(client: &Cluster) -> Result<(), Failure> {
+    let status = match client.read("json").await {
+        Err(error) if error.code() == Some(Code::NotFound) => {
+            let me = client.me().await?;
+            let json = serde_json::json!({"cluster": me.cluster, "node": me.node, "seq": me.seq, "quorum": me.quorum});
+            json.to_string().into_bytes()
+        }
+        read => read?,
+    };
+    let vms = client.ninep().open("vms/json", open::READ_ONLY).await.map_err(at("vms/json"))?;
     print(format!("{{\"status\":{},\n\"vms\":", String::from_utf8_lossy(&status).trim_end()).as_bytes())?;
     print_file(&vms, "vms/json").await?;
     print(b"}\n")
 }
 
-pub(super) async fn ls(client: &Client, path: &str, long: bool, as_json: bool) -> Result<(), Failure> {
-    let attributes = client.stat(path, Follow::Last).await.map_err(at(path))?;
+pub(super) async fn ls(client: &Cluster, path: &str, long: bool, as_json: bool) -> Result<(), Failure> {
+    let attributes = client.ninep().stat(path, Follow::Last).await.map_err(at(path))?;
     let (dir, names) = if is_directory(&attributes) {
-        let entries = client.list(path).await.map_err(at(path))?;
+        let entries = client.ninep().list(path).await.map_err(at(path))?;
         (path.trim_end_matches('/'), entries.into_iter().map(|entry| (entry.name, entry.qid.kind)).collect())
     } else {
         ("", vec![(path.to_owned(), Qid::FILE)])
@@ -224,14 +255,14 @@ pub(super) async fn ls(client: &Client, path: &str, long: bool, as_json: bool) -
     };
     let lines: Vec<Option<String>> = stream::iter(names).map(line).buffered(CONCURRENT_STATS).try_collect().await?;
     let lines: Vec<String> = lines.into_iter().flatten().collect();
-    if as_json { json::print_array(&lines) } else { print(lines.concat().as_bytes()) }
+    if as_json { print_array(&lines) } else { print(lines.concat().as_bytes()) }
 }
 
-async fn long_line(client: &Client, path: &str, name: &str, kind: u8, as_json: bool) -> Result<String, Failure> {
-    let attributes = client.stat(path, Follow::NotLast).await.map_err(at(path))?;
+async fn long_line(client: &Cluster, path: &str, name: &str, kind: u8, as_json: bool) -> Result<String, Failure> {
+    let attributes = client.ninep().stat(path, Follow::NotLast).await.map_err(at(path))?;
     let Attributes { nlink, uid, gid, size, mtime_sec, mtime_nsec, .. } = attributes;
     let changed = time::rfc3339(mtime_sec.saturating_mul(1000).saturating_add(mtime_nsec / 1_000_000));
-    let target = if kind == Qid::LINK { Some(client.readlink(path).await.map_err(at(path))?) } else { None };
+    let target = if kind == Qid::LINK { Some(client.ninep().readlink(path).await.map_err(at(path))?) } else { None };
     let mode = format_mode(attributes.mode);
     if as_json {
         let entry = serde_json::json!({
@@ -257,8 +288,8 @@ fn format_mode(bits: u32) -> String {
 }
 
 /// Writes a line to a `ctl` or `new` file.
-pub(super) async fn write_line(client: &Client, path: &str, line: &str) -> Result<(), Failure> {
-    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+pub(super) async fn write_line(client: &Cluster, path: &str, line: &str) -> Result<(), Failure> {
+    let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
     file.write(0, format!("{line}\n").as_bytes()).await.map_err(at(path))
 }
 

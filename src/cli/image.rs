@@ -2,11 +2,12 @@
 
 use super::files::write_line;
 use super::tiny;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::text::quote_attribute;
-use blixard_ninep::client::{Client, ClientFile};
+use blixard_client::Cluster;
+use blixard_client::view::{Image, ImageState};
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::quote_attribute;
+use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -64,7 +65,7 @@ struct Input {
     size_bytes: Option<u64>,
 }
 
-pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::Import(import) if import.is_tiny() => tiny::import(client).await,
         ImageCommand::Import(import) => import.run(client).await,
@@ -78,16 +79,18 @@ fn directory(name: &str) -> Result<String, Failure> {
 }
 
 impl Import {
-    async fn run(&self, client: &Client) -> Result<(), Failure> {
+    async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         let directory = directory(&self.name)?;
         let (line, input) = self.request()?;
         write_line(client, "images/new", &line).await?;
-        blixard_client::warnings::of_images(line.as_bytes());
+        blixard_command::warnings::of_images(line.as_bytes());
         let path = format!("{directory}/wait");
-        let wait = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let wait = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         let data_path = format!("{directory}/data");
         let upload_to = match input {
-            Some(input) => Some((input, client.open(&data_path, open::WRITE_ONLY).await.map_err(at(&data_path))?)),
+            Some(input) => {
+                Some((input, client.ninep().open(&data_path, open::WRITE_ONLY).await.map_err(at(&data_path))?))
+            }
             None => None,
         };
         let work = async {
@@ -158,13 +161,13 @@ impl Import {
     }
 
     /// Reads why the import failed and deletes its record, unless the image was ready before.
-    async fn clean_up(&self, client: &Client, directory: &str) -> Failure {
-        let status = Object::read(client, directory).await.unwrap_or_default();
-        if status.text("state") == Some("failed") && status.text("format").is_none() {
+    async fn clean_up(&self, client: &Cluster, directory: &str) -> Failure {
+        let status: Image = client.view(directory).await.unwrap_or_default();
+        if status.state == ImageState::Failed && status.format.is_none() {
             // A record that stays does no harm: the name can be imported again.
-            let _removed = client.remove(directory).await;
+            let _removed = client.ninep().remove(directory).await;
         }
-        self.failure(&blixard_text::one_line(status.text("error").unwrap_or("the import failed")))
+        self.failure(&blixard_text::one_line(status.error.as_deref().unwrap_or("the import failed")))
     }
 }
 
@@ -198,7 +201,7 @@ impl Input {
 
 /// Sends the input and closes `data`, which ends the upload.
 async fn upload(
-    client: &Client,
+    client: &Cluster,
     directory: &str,
     input: Input,
     data: ClientFile,
@@ -233,12 +236,11 @@ fn progress_bar(name: &str) -> ProgressBar {
 }
 
 /// Draws the node's count of received bytes, which covers uploads and downloads alike.
-async fn show_progress(client: &Client, directory: &str, bar: &ProgressBar) -> Infallible {
+async fn show_progress(client: &Cluster, directory: &str, bar: &ProgressBar) -> Infallible {
     while !bar.is_hidden() {
         tokio::time::sleep(REDRAW_INTERVAL).await;
-        let status = Object::read(client, directory).await.unwrap_or_default();
-        let number = |key| status.number(key);
-        let (received, total) = (number("received").unwrap_or(0), number("total"));
+        let status: Image = client.view(directory).await.unwrap_or_default();
+        let (received, total) = (status.received.unwrap_or(0), status.total);
         let template = match total {
             Some(total) if received >= total => "{prefix} {spinner} checking and storing ({elapsed})",
             Some(_) => "{prefix} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ({eta} left)",

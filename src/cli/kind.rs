@@ -1,6 +1,6 @@
 //! The kinds of object, as the tree's tables define them and as commands name them.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 pub(super) use blixard_fs::reference::{AttributeDoc, Filter, KindDoc as Kind, VerbDoc};
 use std::sync::LazyLock;
 

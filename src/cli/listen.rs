@@ -1,6 +1,6 @@
 //! The accept loop of the commands that serve local clients.
 
-use blixard_client::output::print_ready;
+use blixard_command::output::print_ready;
 use blixard_text::Dial;
 use blixard_util::signals::ShutdownSignals;
 use futures::StreamExt;

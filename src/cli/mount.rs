@@ -1,6 +1,6 @@
 //! `blixard mount`: mounts a remote node's tree on a local directory until a shutdown signal arrives.
 
-use blixard_client::output::{log_to_stderr, print_ready};
+use blixard_command::output::{log_to_stderr, print_ready};
 use blixard_fs_fuse::{FuseError, FuseMount};
 use blixard_fs_remote::{RemoteTree, ServerLink};
 use blixard_ninep::client::{ClientOptions, ConnectError, NodeList};

@@ -1,6 +1,6 @@
 //! Streams a directory as a tar archive, while other programs may be changing its files.
 
-use blixard_client::output::warn;
+use blixard_command::output::warn;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::path::Path;

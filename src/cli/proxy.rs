@@ -1,7 +1,7 @@
 //! `blixard proxy`: serves a remote node's tree on a private Unix socket, for 9P clients that have no TLS.
 
 use super::listen::{serve_private, socket_path};
-use blixard_client::output::log_to_stderr;
+use blixard_command::output::log_to_stderr;
 use blixard_ninep::client::{ClientOptions, NodeList};
 use blixard_ninep::relay::relay;
 use clap::Args;

@@ -1,9 +1,9 @@
 //! Prints `list` and `status` files, on a terminal with rounded sizes.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::print;
-use blixard_client::text::cat;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::cat;
 use blixard_ninep::linux::open;
 use blixard_text::size;
 use std::io::{self, IsTerminal};
@@ -12,11 +12,11 @@ use std::io::{self, IsTerminal};
 const SIZES: [&str; 10] =
     ["size", "memory", "disk", "stored", "promised", "bytes", "used", "free", "received", "total"];
 
-pub(super) async fn print_file(client: &Client, path: &str) -> Result<(), Failure> {
+pub(super) async fn print_file(client: &Cluster, path: &str) -> Result<(), Failure> {
     if !io::stdout().is_terminal() {
         return cat(client, &[path.to_owned()]).await;
     }
-    let file = client.open(path, open::READ_ONLY).await.map_err(at(path))?;
+    let file = client.ninep().open(path, open::READ_ONLY).await.map_err(at(path))?;
     let mut rounder = Rounder::new(path);
     let mut pending = Vec::new();
     let mut offset = 0;

@@ -1,11 +1,11 @@
 //! `blixard secret set`, and the client side of `blixard cluster key rotate|export`.
 
 use super::files::write_line;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::text::quote_attribute;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::view::{KeyStatus, Secret};
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::quote_attribute;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
 use clap::Subcommand;
@@ -44,9 +44,9 @@ pub enum SecretCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, command: &SecretCommand) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, command: &SecretCommand) -> Result<(), Failure> {
     match command {
-        SecretCommand::Create { name, hosts } => match Object::read_if_exists(client, &directory(name)?).await? {
+        SecretCommand::Create { name, hosts } => match client.find::<Secret>(&directory(name)?).await? {
             Some(_) => Err(Failure::Secret(format!("secret '{name}' exists; 'blixard secret set' replaces its value"))),
             None => set(client, name, hosts.as_deref(), false).await,
         },
@@ -58,7 +58,7 @@ fn directory(name: &str) -> Result<String, Failure> {
     name::check(name).map(|()| format!("secrets/{name}")).map_err(|refusal| Failure::Secret(refusal.message))
 }
 
-async fn set(client: &Client, name: &str, hosts: Option<&str>, any_owner: bool) -> Result<(), Failure> {
+async fn set(client: &Cluster, name: &str, hosts: Option<&str>, any_owner: bool) -> Result<(), Failure> {
     let path = format!("{}/value", directory(name)?);
     if hosts.is_some_and(|word| !word.starts_with("hosts=")) {
         // The word may be the value, so the message does not repeat it.
@@ -66,10 +66,10 @@ async fn set(client: &Client, name: &str, hosts: Option<&str>, any_owner: bool) 
     }
     let hosts = hosts.map(quote_attribute);
     let value = read_value(name)?;
-    let file = match client.open(&path, open::WRITE_ONLY).await {
+    let file = match client.ninep().open(&path, open::WRITE_ONLY).await {
         Err(error) if error.is_refused_with(Code::NotFound) => {
             create(client, name, hosts.as_deref().unwrap_or_default()).await?;
-            client.open(&path, open::WRITE_ONLY).await
+            client.ninep().open(&path, open::WRITE_ONLY).await
         }
         opened => opened,
     };
@@ -91,10 +91,9 @@ async fn set(client: &Client, name: &str, hosts: Option<&str>, any_owner: bool) 
 }
 
 /// All users share one set of names, so an admin who picks a taken one would hand the value to its owner.
-async fn check_is_own(client: &Client, name: &str) -> Result<(), Failure> {
-    let secret = Object::read(client, &format!("secrets/{name}")).await?;
-    let owner = secret.get("owner");
-    if Object::read_lines(client, "me").await?.text("user") == Some(owner) {
+async fn check_is_own(client: &Cluster, name: &str) -> Result<(), Failure> {
+    let owner = client.view::<Secret>(&format!("secrets/{name}")).await?.owner;
+    if client.me().await?.user == owner {
         return Ok(());
     }
     Err(Failure::Secret(format!(
@@ -103,8 +102,8 @@ async fn check_is_own(client: &Client, name: &str) -> Result<(), Failure> {
     )))
 }
 
-async fn create(client: &Client, name: &str, hosts: &str) -> Result<(), Failure> {
-    let file = client.open("secrets/new", open::WRITE_ONLY).await.map_err(at("secrets/new"))?;
+async fn create(client: &Cluster, name: &str, hosts: &str) -> Result<(), Failure> {
+    let file = client.ninep().open("secrets/new", open::WRITE_ONLY).await.map_err(at("secrets/new"))?;
     match file.write(0, format!("name={name} {hosts}").as_bytes()).await {
         Err(error) if error.is_refused_with(Code::Exists) => Ok(()),
         written => written.map_err(at("secrets/new")),
@@ -132,23 +131,21 @@ fn read_value(name: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
 /// Fails if another node would export the current key and this one would not. The result is a warning otherwise, so
 /// that the keys of a cluster that is down can still be saved.
 pub(super) async fn check_export(
-    connect: impl Future<Output = Result<Client, Failure>>,
+    connect: impl Future<Output = Result<Cluster, Failure>>,
     has_key: impl Fn(&str) -> bool,
 ) -> Result<Option<String>, String> {
     let read = async {
         let client = connect.await.map_err(|failure| failure.to_string())?;
-        Object::read_lines(&client, "secrets/status").await.map_err(|error| error.to_string())
+        client.read_fields::<KeyStatus>("secrets/status").await.map_err(|error| error.to_string())
     };
     let read = tokio::time::timeout(EXPORT_CHECK_TIMEOUT, read).await;
     let status = match read.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
         Ok(status) => status,
         Err(reason) => return Ok(Some(format!("warning: cannot check that the export has the current key: {reason}"))),
     };
-    let [key, holders] = ["key", "key_nodes"].map(|field| status.text(field).unwrap_or("-"));
-    if key == "-" || has_key(key) {
-        return Ok(None);
-    }
-    if holders == "-" {
+    let Some(key) = status.key.filter(|key| !has_key(key)) else { return Ok(None) };
+    let holders = status.key_nodes.join(",");
+    if holders.is_empty() {
         return Ok(Some(format!("warning: the export lacks the current cluster key {key}, which no node has")));
     }
     Err(format!(
@@ -158,20 +155,20 @@ pub(super) async fn check_export(
 }
 
 /// Requests a new cluster key, and waits until every secret has moved to it.
-pub(super) async fn rotate_key(client: &Client) -> Result<(), Failure> {
-    let events = client.open("secrets/events", open::READ_ONLY).await.map_err(at("secrets/events"))?;
+pub(super) async fn rotate_key(client: &Cluster) -> Result<(), Failure> {
+    let events = client.ninep().open("secrets/events", open::READ_ONLY).await.map_err(at("secrets/events"))?;
     write_line(client, "secrets/ctl", "rotate").await?;
     loop {
-        let status = Object::read_lines(client, "secrets/status").await?;
-        let field = |key| status.text(key);
-        let (key, rotation) = (field("key").unwrap_or_default(), field("rotation").unwrap_or_default());
-        if rotation == "none" {
+        let status: KeyStatus = client.read_fields("secrets/status").await?;
+        if !status.is_rotating() {
+            let key = status.key.unwrap_or_default();
             let advice = "new backups need it, so save it with 'blixard cluster key export'";
             return print(format!("the cluster key is now {key}; {advice}\n").as_bytes());
         }
         let event = tokio::time::timeout(ROTATION_TIMEOUT, events.read(0)).await;
         if event.unwrap_or_else(|_elapsed| Ok(bytes::Bytes::new())).map_err(at("secrets/events"))?.is_empty() {
-            let warning = field("warning").map(|warning| format!("; {warning}")).unwrap_or_default();
+            let rotation = &status.rotation;
+            let warning = status.warnings.last().map(|warning| format!("; {warning}")).unwrap_or_default();
             return Err(Failure::Secret(format!(
                 "the rotation is still {rotation}; it continues in the background: see secrets/status{warning}"
             )));

@@ -1,6 +1,6 @@
 //! The input of `blixard new KIND < FILE`: one object per line, sent in one write.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::attrs::{self, TEXT_BYTES_MAX};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, Read};

@@ -1,9 +1,10 @@
 //! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::{confirm, print};
-use blixard_client::text::cat;
-use blixard_ninep::client::{Client, ClientFile};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::{confirm, print};
+use blixard_command::text::cat;
+use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::{escaped, yes_no};
 use clap::Args;
@@ -42,12 +43,12 @@ pub struct Apply {
     yes: bool,
 }
 
-pub(super) async fn export(client: &Client, names: &[String]) -> Result<(), Failure> {
+pub(super) async fn export(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     let is_terminal = io::stdout().is_terminal();
     if names.is_empty() && !is_terminal {
         return cat(client, &["export".to_owned()]).await;
     }
-    let text = client.read_all("export").await.map_err(at("export"))?;
+    let text = client.read("export").await?;
     let text = String::from_utf8_lossy(&text);
     if let Some(name) = names.iter().find(|name| !text.lines().any(|line| describes(line, name))) {
         return Err(Failure::Object(format!(
@@ -72,7 +73,7 @@ impl SpecFile {
         self.file.as_deref().or(self.option.as_deref()).unwrap_or(Path::new("-"))
     }
 
-    pub(super) async fn diff(&self, client: &Client) -> Result<ExitCode, Failure> {
+    pub(super) async fn diff(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let report = self.send(&open_apply(client).await?, &self.read()?, "diff").await?;
         print(report.as_bytes())?;
         Ok(if report.lines().all(|line| line.starts_with('#')) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -112,7 +113,7 @@ impl SpecFile {
 }
 
 impl Apply {
-    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         let text = self.spec.read()?;
         let file = open_apply(client).await?;
         if self.spec.prune && !self.yes {
@@ -133,6 +134,6 @@ impl Apply {
     }
 }
 
-async fn open_apply(client: &Client) -> Result<ClientFile, Failure> {
-    client.open(PATH, open::READ_WRITE).await.map_err(at(PATH))
+async fn open_apply(client: &Cluster) -> Result<ClientFile, Failure> {
+    client.ninep().open(PATH, open::READ_WRITE).await.map_err(at(PATH))
 }

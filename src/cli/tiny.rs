@@ -3,11 +3,10 @@
 //! Kernel images are never uploaded. So the build writes to the images directory of the node, which must be on this
 //! host, and the node finds the result by itself.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
+use blixard_client::Cluster;
+use blixard_client::view::{Image, NodeLocal};
+use blixard_command::failure::Failure;
+use blixard_command::output::print;
 use blixard_text::hex;
 use sha2::{Digest, Sha256};
 use std::fs::{self, File, TryLockError};
@@ -34,14 +33,16 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(120);
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Builds or updates the image, and waits until the node has registered it.
-pub(super) async fn import(client: &Client) -> Result<(), Failure> {
-    let status = Object::of_own_node(client).await?;
-    let node = status.text("name").unwrap_or_default();
-    let images = local_images_dir(&status, node)?;
-    let agent = status
-        .text("local/guest_agent")
+pub(super) async fn import(client: &Cluster) -> Result<(), Failure> {
+    let status = client.own_node().await?;
+    let node = &status.name;
+    let local = status.local.unwrap_or_default();
+    let images = local_images_dir(&local, node)?;
+    let agent = local
+        .guest_agent
+        .as_deref()
         .ok_or_else(|| failure(format!("node '{node}' has no guest agent; 'blixard doctor' prints the remedy")))?;
-    if image_status(client).await?.is_some_and(|image| image.text("format") != Some("kernel")) {
+    if image_status(client).await?.is_some_and(|image| image.format.as_deref() != Some("kernel")) {
         return Err(failure("a disk image with this name exists already; delete it with 'blixard image rm tiny'"));
     }
     let _lock = lock(images)?;
@@ -63,12 +64,12 @@ fn in_file(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::LocalFile { path: path.to_owned(), error }
 }
 
-fn local_images_dir<'s>(status: &'s Object, node: &str) -> Result<&'s Path, Failure> {
-    let images = status.text("local/images_directory").ok_or_else(|| {
+fn local_images_dir<'s>(local: &'s NodeLocal, node: &str) -> Result<&'s Path, Failure> {
+    let images = local.images_directory.as_deref().ok_or_else(|| {
         failure(format!("node '{node}' hides its images directory; run this as its user, or upgrade it"))
     })?;
     let boot_id = fs::read_to_string(BOOT_ID).map_err(in_file(Path::new(BOOT_ID)))?;
-    if status.text("local/boot_id") != Some(boot_id.trim()) {
+    if local.boot_id.as_deref() != Some(boot_id.trim()) {
         return Err(failure(format!("it is built on each node's own host; run this command on the host of '{node}'")));
     }
     Ok(Path::new(images))
@@ -129,20 +130,18 @@ fn image_hash(images: &Path) -> io::Result<String> {
     Ok(hash(parts.into_iter().collect::<io::Result<String>>()?.as_bytes()))
 }
 
-async fn image_status(client: &Client) -> Result<Option<Object>, Failure> {
-    Object::read_if_exists(client, &format!("images/{NAME}")).await
+async fn image_status(client: &Cluster) -> Result<Option<Image>, Failure> {
+    Ok(client.find(&format!("images/{NAME}")).await?)
 }
 
-async fn await_registration(client: &Client, node: &str, hash: Option<&str>) -> Result<(), Failure> {
-    let is_registered = |status: Object| {
-        status.words("nodes").contains(&node) && hash.is_none_or(|hash| status.text("sha256") == Some(hash))
+async fn await_registration(client: &Cluster, node: &str, hash: Option<&str>) -> Result<(), Failure> {
+    let is_registered = |status: Image| {
+        status.nodes.iter().any(|name| name == node) && hash.is_none_or(|hash| status.sha256.as_deref() == Some(hash))
     };
-    let events = client.open("events", open::READ_ONLY).await.map_err(at("events"))?;
-    let mut offset = 0;
+    let mut events = client.events("").await?;
     while !image_status(client).await?.is_some_and(is_registered) {
-        match events.read(offset).await.map_err(at("events"))?.len() {
-            0 => return Err(failure("it was built, but the node stopped before it registered it")),
-            length => offset += length as u64,
+        if events.next().await?.is_none() {
+            return Err(failure("it was built, but the node stopped before it registered it"));
         }
     }
     Ok(())

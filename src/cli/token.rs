@@ -1,10 +1,11 @@
 //! `blixard token issue|list|show|revoke`.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::{self, Object};
-use blixard_client::output::print;
-use blixard_client::text::quote_attribute;
-use blixard_ninep::client::{Client, ClientError};
+use blixard_client::Cluster;
+use blixard_client::view::{Role, User};
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::{print, print_array};
+use blixard_command::text::quote_attribute;
+use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, columns::Table, name};
 use clap::Subcommand;
@@ -64,14 +65,14 @@ pub(super) enum TokenCommand {
 
 /// The tokens as one caller reaches them.
 struct Tokens<'c> {
-    client: &'c Client,
+    client: &'c Cluster,
     caller: String,
     is_admin: bool,
 }
 
-pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), Failure> {
-    let me = Object::read_lines(client, "me").await?;
-    let tokens = Tokens { client, caller: me.get("user").to_owned(), is_admin: me.get("role") == "admin" };
+pub(super) async fn run(client: &Cluster, command: &TokenCommand) -> Result<(), Failure> {
+    let me = client.me().await?;
+    let tokens = Tokens { client, caller: me.user, is_admin: me.role == Role::Admin };
     match command {
         TokenCommand::Issue { user, expires, comment, json } => {
             let mut words = vec!["issue".to_owned()];
@@ -79,7 +80,7 @@ pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), F
             words.extend(comment.iter().map(|comment| quote_attribute(&format!("comment={comment}"))));
             let user = user.as_ref().unwrap_or(&tokens.caller);
             let path = tokens.path_of(user)?;
-            let file = client.open(&path, open::READ_WRITE).await.map_err(for_user(user, &path))?;
+            let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(for_user(user, &path))?;
             file.write(0, (words.join(" ") + "\n").as_bytes()).await.map_err(at(&path))?;
             let token = file.read_all().await.map_err(at(&path))?;
             if *json {
@@ -91,7 +92,7 @@ pub(super) async fn run(client: &Client, command: &TokenCommand) -> Result<(), F
         TokenCommand::List { user, json } => {
             let rows = tokens.list(user.as_deref()).await?.into_iter();
             if *json {
-                return json::print_array(&Vec::from_iter(rows.map(to_json)));
+                return print_array(&Vec::from_iter(rows.map(to_json)));
             }
             print(rows.fold(&mut Table::new(&HEADING), Table::row).print().as_bytes())
         }
@@ -119,13 +120,13 @@ impl Tokens<'_> {
 
     async fn list(&self, only: Option<&str>) -> Result<Vec<Row>, Failure> {
         let users = match only {
-            None if self.is_admin => json::filter_map(self.client, "users", |user| Some(user.label())).await?,
+            None if self.is_admin => self.client.filter_map("users", |user: User| Some(user.name)).await?,
             _ => vec![only.unwrap_or(&self.caller).to_owned()],
         };
         let mut rows = Vec::new();
         for user in users {
             let path = self.path_of(&user)?;
-            let text = match self.client.read_all(&path).await {
+            let text = match self.client.ninep().read_all(&path).await {
                 // The user has been deleted since the listing.
                 Err(error) if only.is_none() && self.is_admin && error.is_refused_with(Code::NotFound) => continue,
                 read => read.map_err(for_user(&user, &path))?,
@@ -149,7 +150,7 @@ impl Tokens<'_> {
 
     async fn revoke(&self, user: &str, ids: &[String]) -> Result<(), Failure> {
         let path = self.path_of(user)?;
-        let file = self.client.open(&path, open::WRITE_ONLY).await.map_err(for_user(user, &path))?;
+        let file = self.client.ninep().open(&path, open::WRITE_ONLY).await.map_err(for_user(user, &path))?;
         for id in ids {
             let line = format!("revoke {}\n", quote_attribute(&format!("token={id}")));
             file.write(0, line.as_bytes()).await.map_err(at(&path))?;

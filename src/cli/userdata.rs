@@ -1,7 +1,7 @@
 //! Checks user data before it is sent, because the node finds some errors only at the close, which cannot fail.
 
-use blixard_client::failure::Failure;
-use blixard_client::output::warn;
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use blixard_text::attrs::shown;
 use blixard_userdata::Userdata;
 use std::fmt::Display;

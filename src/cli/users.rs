@@ -1,10 +1,10 @@
 //! `blixard users add`: creates a user together with an identity.
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::text::quote_attribute;
-use blixard_ninep::client::{Client, ClientError, Follow};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::quote_attribute;
+use blixard_ninep::client::{ClientError, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
 use blixard_util::clock::system_millis;
@@ -57,12 +57,12 @@ fn path_of(user: &str) -> Result<String, Failure> {
 /// The identity comes first, because it grants nothing without the user and can be undone by deleting its file.
 /// `issue` returns it in PEM, given the fingerprint of the cluster's CA.
 pub(super) async fn add(
-    client: &Client,
+    client: &Cluster,
     args: &AddArgs,
     issue: impl FnOnce(&AddArgs, Option<&str>) -> Result<String, String>,
 ) -> Result<(), Failure> {
     let AddArgs { name, role, uid, attrs, .. } = args;
-    if client.stat(&path_of(name)?, Follow::Last).await.is_ok() {
+    if client.ninep().stat(&path_of(name)?, Follow::Last).await.is_ok() {
         return Err(Failure::User(format!("user '{name}' exists; 'blixard ca issue {name}' issues another identity")));
     }
     let out =
@@ -70,11 +70,11 @@ pub(super) async fn add(
     if let Some(out) = out.as_ref().filter(|out| out.symlink_metadata().is_ok()) {
         return Err(Failure::User(format!("{} exists; name another file with --out", out.display())));
     }
-    let new = client.open(NEW, open::READ_WRITE).await.map_err(at(NEW))?;
-    let status = Object::of_own_node(client).await?;
+    let new = client.ninep().open(NEW, open::READ_WRITE).await.map_err(at(NEW))?;
+    let node = client.own_node().await?.local.unwrap_or_default();
     await_next_second().await;
     let not_created = |reason| Failure::User(format!("{reason}; user '{name}' was not created"));
-    let identity = issue(args, status.text("local/ca_sha256")).map_err(not_created)?;
+    let identity = issue(args, node.ca_sha256.as_deref()).map_err(not_created)?;
     if let Some(out) = &out {
         write_private(out, &identity).map_err(|error| not_created(format!("{}: {error}", out.display())))?;
     }

@@ -1,12 +1,49 @@
-//! What the clients of the tree share: failures, objects as JSON, and output for a terminal.
+//! The client library of Blixard. It speaks 9P to any node, prints nothing, and needs a Tokio runtime.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), blixard_client::Error> {
+//! let cluster = blixard_client::Cluster::connect("unix!/run/blixard/sock").await?;
+//! for vm in cluster.vms().await? {
+//!     println!("{} {}", vm.label(), vm.state);
+//! }
+//! cluster.vm("web").snapshot("a").await?.wait().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A verb returns a [`Call`] when the cluster has accepted it, and [`Call::wait`] gives its outcome. Waits have no
+//! deadline; use `tokio::time::timeout`.
+//!
+//! Later releases keep the documented items working. Hidden items serve Blixard's own commands, and may change.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+#![warn(missing_docs)]
 
-pub mod env_file;
-pub mod failure;
-pub mod json;
-pub mod output;
-pub mod progress;
-pub mod text;
-pub mod vm;
-pub mod warnings;
+mod call;
+mod cluster;
+mod error;
+mod events;
+mod file;
+mod guest;
+mod listing;
+mod older;
+mod vm;
+mod watch;
+
+pub use blixard_api::errno::Code;
+pub use blixard_api::view;
+pub use call::Call;
+pub use cluster::Cluster;
+pub use error::Error;
+pub use events::{Event, Events};
+pub use guest::Output;
+pub use vm::Vm;
+
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::call::{line, quote_attribute};
+    pub use crate::guest::session::{Session, SessionFile, attribute};
+    pub use crate::guest::{DOWNLOAD_SCRIPT, UPLOAD_SCRIPT, script_path};
+    pub use crate::older::clock_warning;
+    pub use blixard_api::call::WARNED_ATTRIBUTES;
+}

@@ -1,134 +1,136 @@
-//! Requests about one VM.
+//! A handle for one VM, and its verbs.
 
-use crate::failure::{Failure, at, explained};
-use crate::json::Object;
-use crate::output::warn;
-use crate::{progress, warnings};
-use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
-use blixard_text::{Code, Refusal, name};
-use std::time::Duration;
+use crate::call::line;
+use crate::file::terminated;
+use crate::{Call, Cluster, Code, Error, view};
 
-/// A node that is down deletes its VMs when it is back.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same holds for a change of limits or sizes.
-const SETTINGS_TIMEOUT: Duration = Duration::from_secs(30);
-
-pub fn parse_name(text: &str) -> Result<String, Refusal> {
-    name::check(text).map(|()| text.to_owned())
+/// A VM, from [`Cluster::vm`]. A name is looked up at each use and may pass to another VM; a number never does.
+#[derive(Debug, Clone)]
+pub struct Vm {
+    pub(crate) cluster: Cluster,
+    pub(crate) name: String,
 }
 
-/// A VM's name or number.
-pub fn parse_vm(text: &str) -> Result<String, Refusal> {
-    if text.parse::<u64>().is_err() {
-        name::check(text)?;
+impl Vm {
+    /// The name or number with which this handle was made.
+    pub fn name(&self) -> &str {
+        &self.name
     }
-    Ok(text.to_owned())
-}
 
-/// Writes to a file of a VM and closes it. A failure has the server's message.
-pub async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
-    let path = format!("vms/{vm}/{file}");
-    let written = async {
-        match client.open(&path, open::WRITE_ONLY).await {
-            Err(error) if error.is_refused_with(Code::NotFound) => Err(Failure::no_vm(vm)),
-            file => file.map_err(at(&path))?.write(0, text.as_bytes()).await.map_err(at(&path)),
-        }
-    };
-    explained(client, written).await
-}
+    /// Its status and attributes.
+    pub async fn view(&self) -> Result<view::Vm, Error> {
+        self.find().await?.ok_or_else(|| Error::NoVm(self.name.clone()))
+    }
 
-/// Follows a VM's events until `is_done`. Its `wait` file would also block while it waits for capacity or a retry.
-pub async fn follow(client: &Client, vm: &str, mut is_done: impl FnMut(&Object) -> bool) -> Result<Object, Failure> {
-    let path = format!("vms/{vm}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    loop {
-        let status = Object::of_vm(client, vm).await?;
-        if is_done(&status) {
-            return Ok(status);
-        }
-        if events.read(0).await.map_err(at(&path))?.is_empty() {
-            return Err(Failure::Vm(format!("VM {vm} was deleted")));
+    /// Like [`Vm::view`], but None if there is no such VM.
+    pub async fn find(&self) -> Result<Option<view::Vm>, Error> {
+        let Ok(directory) = self.directory() else { return Ok(None) };
+        match self.cluster.find(&directory).await {
+            // The name is that of a file, such as `list`.
+            Err(error) if error.code() == Some(Code::NotDirectory) => Ok(None),
+            found => found,
         }
     }
-}
 
-/// Returns the VM's number.
-pub async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
-    let path = "vms/new";
-    let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
-    let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;
-    warnings::after_new(client, "vms", spec, &number).await;
-    Ok(String::from_utf8_lossy(&number).trim().to_owned())
-}
+    /// Sends lines in the syntax of `ctl`, such as `attach volume=data`, in one transaction.
+    pub async fn call(&self, lines: &str) -> Result<Call, Error> {
+        self.cluster.call(&self.directory()?, lines).await
+    }
 
-/// Waits for those of the VMs that are being deleted. Each keeps its ports, addresses and quota until it is gone.
-pub async fn until_deleted(client: &Client, ids: impl IntoIterator<Item = String>) {
-    let wait = async {
-        for id in ids {
-            // An error means that it is gone, or that this client cannot see the deletion end.
-            let _status = follow(client, &id, |status| status.get("state") != "deleting").await;
+    /// Starts it. The call is done when the VM runs; [`Vm::ready`] waits for its guest.
+    pub async fn start(&self) -> Result<Call, Error> {
+        self.call("start").await
+    }
+
+    /// Shuts it down, and kills it after its grace period. A sleeping VM is woken for that.
+    pub async fn stop(&self) -> Result<Call, Error> {
+        self.call("stop").await
+    }
+
+    /// Stops it at once, without a shutdown of the guest.
+    pub async fn kill(&self) -> Result<Call, Error> {
+        self.call("kill").await
+    }
+
+    /// Changes attributes. Each is one unquoted `ATTR=VALUE`, such as `disk=+5G`.
+    pub async fn set(&self, attributes: &[&str]) -> Result<Call, Error> {
+        self.call(&line("set", attributes)).await
+    }
+
+    /// Takes a snapshot of its disk and volumes.
+    pub async fn snapshot(&self, name: &str) -> Result<Call, Error> {
+        self.call_on_snapshot("snapshot", name).await
+    }
+
+    /// Takes a snapshot that also has the memory of the running guest, for [`Vm::fork`].
+    pub async fn snapshot_with_memory(&self, name: &str) -> Result<Call, Error> {
+        self.call_on_snapshot("snapshot memory=yes", name).await
+    }
+
+    /// Gives its disks the contents of a snapshot. A running VM is killed and started again.
+    pub async fn revert(&self, snapshot: &str) -> Result<Call, Error> {
+        self.call_on_snapshot("revert", snapshot).await
+    }
+
+    /// Removes a snapshot.
+    pub async fn remove_snapshot(&self, name: &str) -> Result<Call, Error> {
+        self.call_on_snapshot("remove-snapshot", name).await
+    }
+
+    /// Starts a copy of a snapshot with memory, whose number [`Call::created`] gives. The call is done when the copy's
+    /// guest is ready. A copy that fails is deleted.
+    pub async fn fork(&self, snapshot: &str, attributes: &[&str]) -> Result<Call, Error> {
+        let verb = line("fork", &[format!("snapshot={snapshot}")]);
+        self.call(&line(&verb, attributes)).await
+    }
+
+    /// Deletes a VM that is off, with its disk and snapshots. Its volumes stay.
+    pub async fn delete(&self) -> Result<Call, Error> {
+        self.call("delete").await
+    }
+
+    /// Like [`Vm::delete`], but stops the VM first. A protected VM is still refused.
+    pub async fn force_delete(&self) -> Result<Call, Error> {
+        self.call("delete force=yes").await
+    }
+
+    async fn call_on_snapshot(&self, verb: &str, name: &str) -> Result<Call, Error> {
+        self.call(&line(verb, &[format!("name={name}")])).await
+    }
+
+    /// Fails for a name that would lead out of `vms`.
+    pub(crate) fn directory(&self) -> Result<String, Error> {
+        if self.name.contains('/') || matches!(&*self.name, "" | "." | "..") {
+            return Err(Error::NoVm(self.name.clone()));
         }
-    };
-    if tokio::time::timeout(DELETE_TIMEOUT, progress::with_spinner("deleting", wait)).await.is_err() {
-        warn("the deletion continues in the background; see 'blixard list state=deleting'");
+        Ok(format!("vms/{}", self.name))
     }
-}
 
-/// The volumes that are attached to it.
-pub fn volume_names(vm: &Object) -> impl Iterator<Item = &str> {
-    vm.value("volumes").as_array().into_iter().flatten().filter_map(|volume| volume.get("name")?.as_str())
-}
-
-/// Why the work on one of the VM's volumes makes no progress.
-pub fn stalled_volume(vm: &Object) -> Option<&str> {
-    vm.text("devices").filter(|progress| progress.ends_with("; retrying"))
-}
-
-/// What is being done to the VM's disks. Its volumes merge their layers after its first disk has.
-pub fn disk_work(vm: &Object) -> Option<&str> {
-    if vm.text("disk_job").is_none() && vm.text("devices").is_some() && stalled_volume(vm).is_none() {
-        return Some("waiting for its volumes");
+    /// Writes to `ctl`.
+    pub(crate) async fn control(&self, lines: &str) -> Result<(), Error> {
+        self.cluster.write(&format!("{}/ctl", self.directory()?), terminated(lines)).await
     }
-    vm.text("disk_job")
-}
 
-/// Waits until a running VM's devices have the attributes of a `set`. Until then it refuses a snapshot or a migration.
-pub async fn until_devices_are_set(
-    client: &Client,
-    id: &str,
-    attrs: &[String],
-    earlier_error: &str,
-) -> Result<(), Failure> {
-    let mut keys = attrs.iter().filter_map(|word| word.split('=').next());
-    if !keys.any(|key| matches!(key, "disk" | "iops" | "bandwidth" | "nic" | "mount" | "size" | "backup" | "protect")) {
-        return Ok(());
+    /// Deletes a fork in any state. Only the volumes that it had `at_creation` are its copies, and go with it.
+    #[doc(hidden)]
+    pub async fn discard_fork(&self, at_creation: &view::Vm) -> Result<(), Error> {
+        // A node with a full disk accepts only the expiry.
+        let unprotect = if at_creation.spec.protect() { " protect=no" } else { "" };
+        if let Err(error) = self.control(&format!("kill\nset expires=1ms{unprotect}")).await
+            && self.find().await?.is_some_and(|vm| vm.state != view::VmState::Deleting)
+        {
+            return Err(error);
+        }
+        self.until_gone().await?;
+        if at_creation.spec.expire_volumes() == Some(true) {
+            return Ok(());
+        }
+        for volume in &at_creation.volumes {
+            match self.cluster.write(&format!("volumes/{}/ctl", volume.name), "delete\n").await {
+                Err(error) if error.is_not_found() => {}
+                deleted => deleted?,
+            }
+        }
+        Ok(())
     }
-    let Ok(vm) = tokio::time::timeout(SETTINGS_TIMEOUT, follow(client, id, has_device_settings)).await else {
-        return Err(Failure::Vm(format!(
-            "timed out: the change is recorded, but VM {id} does not have it yet; see its status"
-        )));
-    };
-    let vm = vm?;
-    if vm.number("pid").is_some() && vm.text("device_error").is_some_and(|error| error != earlier_error) {
-        return Err(Failure::Vm(format!(
-            "the change is recorded, but VM {id} reports: {}",
-            vm.message("device_error")
-        )));
-    }
-    Ok(())
-}
-
-fn has_device_settings(vm: &Object) -> bool {
-    if vm.number("pid").is_none() {
-        // Its next process gets them.
-        return true;
-    }
-    vm.text("devices").is_none() && !is_growing(vm)
-}
-
-/// Only the first disk of a VM with firmware grows while it runs.
-fn is_growing(vm: &Object) -> bool {
-    let is_pending = vm.get("next_start").split(' ').any(|word| word.starts_with("disk="));
-    is_pending && vm.text("spec/firmware").is_some() && vm.text("error").is_none()
 }

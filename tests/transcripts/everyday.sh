@@ -13,7 +13,7 @@ $ blixard list colour=red
 blixard: nothing has the key 'colour'...
 [exit 1]
 $ blixard set web memory=2G disk=+5G tags=prod,eu users=ann note='the shop'
-blixard: web needs a restart for memory=2G disk=6G
+blixard: warning: web needs a restart for memory=2G disk=6G
 $ blixard show web | grep -E '^(mac|tags|users|note) ' | sort
 mac bc:24:11:00:00:01
 note the shop

@@ -7,7 +7,7 @@ mod tests;
 use super::inventory::{Identity, Inventory};
 use super::manifest::{Manifest, now_ms, parse_ms, subject_of, time_of, volume_subject};
 use super::store::Store;
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::attrs::shown;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! The password and the credentials of a repository.
 
 use super::restic::Restic;
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::attrs::without_bom;
 use blixard_text::env_file::{self, EnvFile};
 

@@ -12,7 +12,7 @@ use crate::prune::used_chunks;
 use crate::store::{CHUNKS, CLUSTERS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
 use crate::verify::verify;
 use crate::{mount, note};
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_engine::local::backup_job::{BackupJob, OffsiteAccess};
 use serde::Deserialize;
 use std::collections::BTreeSet;

@@ -13,8 +13,8 @@ use crate::store::{
     CHUNKS, CLUSTERS, ChunkSet, IfLocked, MANIFESTS, Store, TEMPORARY, chunk_name, create_dir, file_error,
 };
 use crate::verify::verify_cluster;
-use blixard_client::failure::Failure;
-use blixard_client::output::{print, warn};
+use blixard_command::failure::Failure;
+use blixard_command::output::{print, warn};
 use clap::Args;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -5,7 +5,7 @@ use super::restic::{Restic, ResticError};
 use crate::manifest::ChunkId;
 use crate::note;
 use crate::store::{Store, create_dir, file_error};
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use std::fs;
 use std::path::Path;
 

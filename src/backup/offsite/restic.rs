@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::operation::parse_json;
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 
 /// With the real host name, restic would read everything again after a plan has moved.
 pub(super) const HOST: &str = "--host=blixard";

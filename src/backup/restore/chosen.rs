@@ -9,14 +9,14 @@ use crate::verify::verify_chunks;
 use crate::vm_json::VmJson;
 use crate::volume_json::VolumeJson;
 use crate::{detached, explained};
-use blixard_client::failure::Failure;
-use blixard_client::output::print;
-use blixard_client::progress::with_spinner;
-use blixard_client::vm::parse_name;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::output::print;
+use blixard_command::progress::with_spinner;
+use blixard_command::vm::parse_name;
 
 pub(super) async fn restore(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     catalog: &Catalog,
     arguments: &RestoreVm,
@@ -47,7 +47,7 @@ pub(super) async fn restore(
     if arguments.missing { Ok(()) } else { check_has_volumes(client, &id).await }
 }
 
-async fn check_has_volumes(client: &Client, id: &str) -> Result<(), Failure> {
+async fn check_has_volumes(client: &Cluster, id: &str) -> Result<(), Failure> {
     let mut names = Vec::new();
     for attachment in VmJson::read(client, id).await?.volumes {
         if let Ok(Some(volume)) = VolumeJson::read(client, &attachment.name).await
@@ -66,7 +66,7 @@ async fn check_has_volumes(client: &Client, id: &str) -> Result<(), Failure> {
 }
 
 async fn restore_volume(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     arguments: &RestoreVm,
     source: &Source<'_>,

@@ -8,8 +8,8 @@ use crate::manifest::volume_subject;
 use crate::source::Wanted;
 use crate::store::Store;
 use crate::{INTERRUPTED, note};
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
 use blixard_text::Code;
 use futures::{StreamExt, stream};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const CHECKS_AT_ONCE: usize = 8;
 /// Why each disk lacks its data, by its directory in the tree.
 type Problems = BTreeMap<String, String>;
 
-pub(super) async fn run(client: &Client, store: &Store, arguments: &RestoreVm) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, store: &Store, arguments: &RestoreVm) -> Result<(), Failure> {
     let mut problems = find_losses(client).await?;
     let mut catalog = Catalog::read(store, Inventory::read(client).await?)?;
     for (backup, problem) in &catalog.unreadable {
@@ -83,7 +83,7 @@ fn record(problems: &mut Problems, directory: String, outcome: Result<(), Failur
 }
 
 /// Checks the disks that are not known to be missing. A loss stays a problem only if the disk is in use.
-async fn find_losses(client: &Client) -> Result<Problems, Failure> {
+async fn find_losses(client: &Cluster) -> Result<Problems, Failure> {
     let cluster = Inventory::read(client).await?;
     let vms = cluster.vms.values().filter(|vm| vm.spec.disk.is_some() && !vm.lacks_disk());
     let volumes = cluster.volumes.values().filter(|volume| !volume.is_missing());

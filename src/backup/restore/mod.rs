@@ -16,9 +16,9 @@ use crate::source::Wanted;
 use crate::store::Store;
 use crate::verify::{check, list};
 use crate::vm_json::VmJson;
-use blixard_client::failure::Failure;
-use blixard_client::text::{cat, quote_attribute};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::text::{cat, quote_attribute};
 use blixard_text::attrs::quote;
 use blixard_text::yes_no;
 use chosen::restore;
@@ -41,7 +41,7 @@ impl RestoreVm {
     }
 
     /// Has the plan's node do the work.
-    async fn request(&self, client: &Client, plan: &str) -> Result<(), Failure> {
+    async fn request(&self, client: &Cluster, plan: &str) -> Result<(), Failure> {
         if self.list {
             return cat(client, &[format!("backups/{plan}/list")]).await;
         }
@@ -54,7 +54,7 @@ impl RestoreVm {
     }
 }
 
-pub async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> {
+pub async fn run(client: &Cluster, arguments: &RestoreVm) -> Result<(), Failure> {
     if arguments.plan {
         return arguments.request(client, &arguments.dir.to_string_lossy()).await;
     }
@@ -68,7 +68,7 @@ pub async fn run(client: &Client, arguments: &RestoreVm) -> Result<(), Failure> 
 
 /// Restores what `--backup` selects.
 pub(super) async fn restore_selected(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     mut catalog: Catalog,
     arguments: &RestoreVm,
@@ -93,7 +93,7 @@ pub(super) async fn restore_selected(
     restore(client, store, &catalog, arguments, &chosen, Wanted::Newest).await
 }
 
-async fn has_lost_files(client: &Client, cluster: &Inventory, disk: &Identity) -> bool {
+async fn has_lost_files(client: &Cluster, cluster: &Inventory, disk: &Identity) -> bool {
     let mut directories = Vec::from_iter(cluster.vms.get(disk).into_iter().flat_map(VmJson::disk_directories));
     directories.extend(cluster.volumes.get(disk).map(|volume| format!("volumes/{}", volume.name)));
     let mut has_lost = false;

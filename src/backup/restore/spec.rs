@@ -2,9 +2,9 @@
 
 use crate::manifest::Manifest;
 use crate::note;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::json::Object;
 use blixard_text::{attrs, name};
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
@@ -58,7 +58,7 @@ impl RestoreSpec {
     }
 
     /// Leaves out the saved attributes that name something which this cluster lacks.
-    pub(super) async fn drop_missing_objects(&mut self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn drop_missing_objects(&mut self, client: &Cluster) -> Result<(), Failure> {
         // The share may have been revoked since, and the names may be other people's here.
         if let Some(users) = self.saved("users") {
             note(format!("users={users} is left out; give it to share the VM again"));
@@ -80,7 +80,7 @@ impl RestoreSpec {
     }
 
     /// Whether the VM needs a stand-in for its disk image. Fails if only the user can supply the image.
-    pub(super) async fn lacks_disk_image(&self, client: &Client, manifest: &Manifest) -> Result<bool, Failure> {
+    pub(super) async fn lacks_disk_image(&self, client: &Cluster, manifest: &Manifest) -> Result<bool, Failure> {
         let Some(image) = self.saved("image").filter(|_| self.saved("ejected").as_deref() != Some("yes")) else {
             return Ok(false);
         };
@@ -105,7 +105,7 @@ impl RestoreSpec {
     }
 
     /// The cluster leaves out the secrets that this user cannot give to the new VM.
-    pub(super) async fn note_dropped_secrets(&self, client: &Client, id: &str) -> Result<(), Failure> {
+    pub(super) async fn note_dropped_secrets(&self, client: &Cluster, id: &str) -> Result<(), Failure> {
         let wanted = self.values("secret");
         if wanted.is_empty() {
             return Ok(());

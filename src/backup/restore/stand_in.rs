@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use blixard_client::Cluster;
 use blixard_engine_state::backup::RESTORED_CONTAINER;
-use blixard_ninep::client::Client;
 use blixard_text::chunk_request::CHUNK_BYTES;
 
 use crate::qcow2::Layout;
 use crate::settle;
 use crate::upload::Upload;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
+use blixard_command::failure::Failure;
+use blixard_command::json::Object;
 
 pub(super) fn name(is_container: bool) -> &'static str {
     if is_container { RESTORED_CONTAINER } else { "restored-disk" }
@@ -18,7 +18,7 @@ pub(super) fn name(is_container: bool) -> &'static str {
 
 /// Returns its name, and sets `created` if it was not there.
 pub(super) async fn import(
-    client: &Client,
+    client: &Cluster,
     is_container: bool,
     created: &mut Option<&'static str>,
 ) -> Result<&'static str, Failure> {

@@ -12,11 +12,11 @@ use crate::upload::{write_disk, write_userdata, write_volumes};
 use crate::verify::verify_chunks;
 use crate::vm_json::VmJson;
 use crate::{explained, interruptible, note, read, read_if_exists};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::progress::with_spinner;
-use blixard_client::vm::{self, write};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::json::Object;
+use blixard_command::progress::with_spinner;
+use blixard_command::vm::{self, write};
 use blixard_text::attrs::quote;
 use blixard_text::{Code, size};
 use blixard_util::signals::ShutdownSignals;
@@ -25,7 +25,7 @@ const RESTORE_FILE: &str = "operations/restore";
 
 /// Returns its number.
 pub(super) async fn restore_vm(
-    client: &Client,
+    client: &Cluster,
     store: &Store,
     arguments: &RestoreVm,
     source: &Source<'_>,
@@ -80,7 +80,7 @@ struct Created {
 }
 
 struct Restore<'c> {
-    client: &'c Client,
+    client: &'c Cluster,
     store: &'c Store,
     backup: String,
     manifest: Manifest,
@@ -235,7 +235,7 @@ impl Restore<'_> {
     }
 }
 
-async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Failure {
+async fn roll_back(client: &Cluster, created: Created, failure: &Failure) -> Failure {
     if let Some(id) = created.vm {
         // The end of its operation deletes it too, and may have done so already.
         let is_deleted = write(client, &id, "ctl", "delete\n").await.is_ok()
@@ -249,7 +249,7 @@ async fn roll_back(client: &Client, created: Created, failure: &Failure) -> Fail
     }
     if let Some(image) = created.image {
         // An empty image that stays does no harm.
-        let _removed = client.remove(&format!("images/{image}")).await;
+        let _removed = client.ninep().remove(&format!("images/{image}")).await;
     }
     Failure::Vm(format!("{failure}; no VM was created"))
 }

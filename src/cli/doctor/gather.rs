@@ -2,7 +2,8 @@
 
 use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
 use super::firewall::{self, Table};
-use blixard_client::json::{self, Object};
+use blixard_client::internal::clock_warning;
+use blixard_client::{Cluster, view};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine_agent::find_guest_agent;
@@ -47,8 +48,8 @@ pub(super) async fn gather(config: &Config) -> Facts {
     };
     let path_errors = config.check_paths().err();
     let status = match &client {
-        Some(client) => Object::of_own_node(client).await.unwrap_or_default(),
-        None => Object::default(),
+        Some(client) => client.own_node().await.unwrap_or_default(),
+        None => view::Node::default(),
     };
     let run_as = is_root.then_some((GUEST_UID_BASE, GUEST_UID_BASE));
     let sandbox = Sandbox { run_as, inputs: &[], output: None, timeout: PROGRAM_TIMEOUT };
@@ -56,7 +57,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         path_errors: path_errors.iter().flat_map(|errors| errors.iter()).map(ToString::to_string).collect(),
         node,
         qemu: Qemu::new(QEMU).probe(run_as).await,
-        node_accelerator: status.text("local/accelerator").map(str::to_owned),
+        node_accelerator: status.local.as_ref().and_then(|local| local.accelerator.clone()),
         sandbox: sandbox.run("true", &[]).await.map(drop).map_err(|error| error.to_string()),
         shared_storage: match &config.shared_dir {
             Some(dir) => Some(shared_storage(&dir.to_string_lossy(), is_root).await),
@@ -76,8 +77,8 @@ pub(super) async fn gather(config: &Config) -> Facts {
 }
 
 /// Connects to the configured node through its Unix socket.
-async fn connect(config: &Config) -> Option<Client> {
-    Client::connect(config.listen.iter().find(|dial| matches!(dial, Dial::Unix(_)))?).await.ok()
+async fn connect(config: &Config) -> Option<Cluster> {
+    Client::connect(config.listen.iter().find(|dial| matches!(dial, Dial::Unix(_)))?).await.ok().map(Cluster::from)
 }
 
 /// Other programs look at the directory, because a network file system can hang.
@@ -130,11 +131,11 @@ fn try_bind(address: SocketAddr) -> io::Result<()> {
     socket.bind(address)
 }
 
-async fn clock(status: &Object) -> Clock {
+async fn clock(status: &view::Node) -> Clock {
     // It reports the kernel's flag, which every time service sets.
     let reply = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
-    let mut warnings = status.words("local/warnings").into_iter();
-    let offset_warning = warnings.find(|warning| warning.contains("host's clock")).map(str::to_owned);
+    let problem = status.problems.iter().find(|problem| problem.part == "clock");
+    let offset_warning = problem.map(|problem| &problem.reason).or(clock_warning(status)).cloned();
     Clock { is_synchronized: reply.ok().map(|reply| reply.trim_ascii() == b"yes"), offset_warning }
 }
 
@@ -145,7 +146,7 @@ fn free_bytes(dir: &Path) -> Result<u64, String> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-async fn privileged(client: Option<&Client>) -> Privileged {
+async fn privileged(client: Option<&Cluster>) -> Privileged {
     // The local address 0.0.0.0:53, no remote address, and the state LISTEN (proc_net(5)).
     const DNS_LISTENER: &str = " 00000000:0035 00000000:0000 0A ";
     Privileged {
@@ -159,9 +160,9 @@ async fn privileged(client: Option<&Client>) -> Privileged {
 }
 
 /// The running node's routed pools, or else the pool of a new cluster.
-async fn pools(client: Option<&Client>) -> Vec<Pool> {
+async fn pools(client: Option<&Cluster>) -> Vec<Pool> {
     let listed = match client {
-        Some(client) => json::filter_map(client, "ipam", |pool| routed_pool(&pool)).await.ok(),
+        Some(client) => client.filter_map("ipam", |pool| routed_pool(&pool)).await.ok(),
         None => None,
     };
     let mut pools = listed.unwrap_or_else(|| default_pool().into_iter().collect());
@@ -172,12 +173,10 @@ async fn pools(client: Option<&Client>) -> Vec<Pool> {
 }
 
 /// None for a pool that cannot clash: it has no gateway, or the host is meant to be in its network.
-fn routed_pool(pool: &Object) -> Option<Pool> {
-    let gateway =
-        IpNetwork::new(pool.get("gateway").parse().ok()?, pool.get("network").parse::<IpNetwork>().ok()?.prefix())
-            .ok()?;
-    let routed = Pool { name: pool.label(), gateway, has_leases: pool.number("used") > Some(0), clash: None };
-    pool.text("bridge").is_none().then_some(routed)
+fn routed_pool(pool: &view::Pool) -> Option<Pool> {
+    let gateway = IpNetwork::new(pool.gateway?, pool.network.parse::<IpNetwork>().ok()?.prefix()).ok()?;
+    let routed = Pool { name: pool.name.clone(), gateway, has_leases: pool.used > 0, clash: None };
+    pool.bridge.is_none().then_some(routed)
 }
 
 fn default_pool() -> Option<Pool> {

@@ -10,7 +10,7 @@ mod firewall;
 mod gather;
 mod judge;
 
-use blixard_client::output::print;
+use blixard_command::output::{print, print_array};
 use blixard_config::{Config, ConfigFlags};
 use clap::Args;
 use judge::{Finding, Level};
@@ -51,7 +51,7 @@ pub(super) fn run(DoctorArgs { config, data, mount, listen, images, json }: Doct
         Err(errors) => errors.iter().map(|error| judge::invalid_config(&error.to_string())).collect(),
     };
     let printed = if json {
-        blixard_client::json::print_array(&findings.iter().map(as_json).collect::<Vec<_>>())
+        print_array(&findings.iter().map(as_json).collect::<Vec<_>>())
     } else {
         print(findings.iter().map(as_text).collect::<String>().as_bytes())
     };

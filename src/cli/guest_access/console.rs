@@ -2,11 +2,12 @@
 
 use super::dial::parse_local;
 use super::terminal::RawMode;
-use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
-use blixard_client::failure::{Failure, at};
-use blixard_client::progress::with_spinner;
-use blixard_client::vm::follow;
-use blixard_ninep::client::{Client, ClientFile};
+use super::{Sink, catch_all_signals, code_of, exit_code_for};
+use blixard_client::Cluster;
+use blixard_client::view::VmState;
+use blixard_command::failure::{Failure, at};
+use blixard_command::progress::with_spinner;
+use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use clap::Args;
@@ -33,16 +34,15 @@ pub struct Console {
 }
 
 /// Connects the terminal to the serial console until the user detaches or the VM stops.
-pub async fn console(client: &Client, Console { vm, vnc }: &Console) -> Result<ExitCode, Failure> {
-    let directory = vm_directory(client, vm).await?;
-    let started = follow(client, vm, |status| status.get("state") != "starting");
+pub async fn console(client: &Cluster, Console { vm, vnc }: &Console) -> Result<ExitCode, Failure> {
+    let started = async { client.vm(vm).until(|status| status.state != VmState::Starting).await };
     let status = with_spinner(&format!("{vm}: starting"), started).await?;
     if let Some(address) = vnc {
         // Its name may pass to another VM.
-        let path = format!("vms/{}/vnc", status.id());
+        let path = format!("vms/{}/vnc", status.id);
         return super::vnc::serve(client, &path, *address).await.map(|()| ExitCode::SUCCESS);
     }
-    let console = OpenConsole::open(client, &directory, vm).await?;
+    let console = OpenConsole::open(client, &format!("vms/{vm}"), vm).await?;
     let (mut signals, mut stdin) = (catch_all_signals()?, tokio::io::stdin());
     tokio::select! {
         ended = console.attach(&mut stdin) => ended.map(|_how| ExitCode::SUCCESS),
@@ -59,9 +59,9 @@ pub struct OpenConsole {
 }
 
 impl OpenConsole {
-    pub(crate) async fn open(client: &Client, directory: &str, vm: &str) -> Result<OpenConsole, Failure> {
+    pub(crate) async fn open(client: &Cluster, directory: &str, vm: &str) -> Result<OpenConsole, Failure> {
         let path = format!("{directory}/console");
-        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+        let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
         // The first use subscribes to the output, and fails if the VM is not running.
         file.write(0, b"").await.map_err(at(&path))?;
         Ok(OpenConsole { file, path, vm: vm.to_owned() })

@@ -5,10 +5,10 @@ use super::download::download;
 use super::paths::{GuestPath, copy_name, is_standard_stream};
 use super::upload::upload;
 use super::{catch_all_signals, exit_code_for};
-use blixard_client::failure::Failure;
-use blixard_client::output::print_error;
-use blixard_client::progress;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::output::print_error;
+use blixard_command::progress;
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub struct Cp {
 }
 
 /// Copies between this host and a guest.
-pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
+pub async fn copy(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
     // Dropping the transfer removes its temporary files.
     let mut signals = catch_all_signals()?;
     tokio::select! {
@@ -38,7 +38,7 @@ pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
 }
 
 /// As with cp(1), a source that cannot be copied does not stop the others.
-async fn copy_all(client: &Client, Cp { recursive, source: sources, target }: &Cp) -> Result<ExitCode, Failure> {
+async fn copy_all(client: &Cluster, Cp { recursive, source: sources, target }: &Cp) -> Result<ExitCode, Failure> {
     let has_several = sources.len() > 1;
     let mut names = BTreeSet::new();
     let mut code = ExitCode::SUCCESS;
@@ -61,7 +61,7 @@ async fn copy_all(client: &Client, Cp { recursive, source: sources, target }: &C
 }
 
 async fn copy_one(
-    client: &Client,
+    client: &Cluster,
     source: &Path,
     target: &Path,
     recursive: bool,

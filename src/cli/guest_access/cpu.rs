@@ -1,16 +1,15 @@
 //! `blixard cpu`: `exec` in this directory, as in Plan 9's cpu(1).
 
 use super::exec::{self, ExecOptions};
-use super::session::attribute;
 use super::share::export::{self, Export, ShareOptions};
 use super::share::git;
 use super::share::membership::Membership;
 use super::{catch_all_signals, exit_code_for};
 use crate::vms::temporary::{Source, TemporaryVm};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::print_error;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::attribute;
+use blixard_command::failure::Failure;
+use blixard_command::output::print_error;
 use blixard_share::protocol::{MountSpec, Version};
 use clap::Args;
 use rustix::fs::Mode;
@@ -52,7 +51,7 @@ impl Cpu {
     /// `program` is the command line of this program for the same cluster.
     pub(crate) async fn run(
         &self,
-        client: &Client,
+        client: &Cluster,
         identities: &[PathBuf],
         program: &[String],
     ) -> Result<ExitCode, Failure> {
@@ -61,13 +60,13 @@ impl Cpu {
         let exports = self.exports(&dir, identities)?;
         git::warn_of_deletions(&dir, &exports)?;
         let run_in = async |vm: &str| {
-            let vm = Object::of_vm(client, vm).await?;
+            let vm = client.vm(vm).view().await?;
             let share = Membership::join(client, program, &vm, &exports).await?;
             let mut place = vec![attribute("share", &share.session), attribute("cwd", cwd)];
             if share.version >= Version::Two {
                 place.push(format!("umask={:03o}", umask().bits()));
             }
-            share.keep_during(exec::run(client, &vm.id(), &self.exec, &self.command, &place)).await
+            share.keep_during(exec::run(client, &vm.id.to_string(), &self.exec, &self.command, &place)).await
         };
         let source = match (&self.image, &self.fork, self.operands.as_slice()) {
             (None, None, [vm]) => return run_in(vm).await,

@@ -1,12 +1,13 @@
 //! `blixard dial` and `blixard forward`.
 
-use super::session::Session;
 use super::{Sink, find_host};
 use crate::listen;
-use blixard_client::failure::{Failure, explained};
-use blixard_client::output::log_to_stderr;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::Session;
+use blixard_command::failure::Failure;
+use blixard_command::output::log_to_stderr;
 use clap::Args;
+use futures::TryFutureExt;
 use futures::future::try_join_all;
 use rustix::net::sockopt;
 use std::io;
@@ -51,11 +52,11 @@ fn parse_ports(text: &str) -> Result<(SocketAddr, NonZeroU16), &'static str> {
 }
 
 impl DialArgs {
-    pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let vm = find_host(client, &self.vm).await?.id();
+    pub(crate) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
+        let vm = find_host(client, &self.vm).await?.id.to_string();
         let session = Session::dial(client, &vm, &format!("port={}", self.port)).await?;
         let receive = async {
-            session.out.copy_to(Sink::new(io::stdout())?).await?;
+            Sink::new(io::stdout())?.copy_from(&session.out).await?;
             // This closes the output, which is how its reader learns of a half-close.
             let null = std::fs::File::create("/dev/null").map_err(Failure::Output)?;
             rustix::stdio::dup2_stdout(null).map_err(|errno| Failure::Output(errno.into()))
@@ -65,18 +66,22 @@ impl DialArgs {
 }
 
 impl Forward {
-    pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         // Its name may pass to another VM.
-        let vm = find_host(client, &self.vm).await?.id();
+        let vm = find_host(client, &self.vm).await?.id.to_string();
         let path = format!("vms/{vm}/dial");
-        client.open(&path, blixard_ninep::linux::open::READ_WRITE).await.map_err(blixard_client::failure::at(&path))?;
+        client
+            .ninep()
+            .open(&path, blixard_ninep::linux::open::READ_WRITE)
+            .await
+            .map_err(blixard_command::failure::at(&path))?;
         let serve = async |&(address, port): &(SocketAddr, NonZeroU16)| {
             serve_tcp(address, |socket| Self::serve(client, &vm, socket, port)).await
         };
         while_connected(client, try_join_all(self.ports.iter().map(serve))).await
     }
 
-    async fn serve(client: &Client, vm: &str, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
+    async fn serve(client: &Cluster, vm: &str, mut socket: TcpStream, port: NonZeroU16) -> Result<(), Failure> {
         socket.set_nodelay(true).map_err(Failure::Input)?;
         let gone = until_gone(&socket).map_err(Failure::Input)?;
         let (input, output) = socket.split();
@@ -115,25 +120,25 @@ pub(super) async fn serve_tcp<F: Future<Output = Result<(), Failure>>>(
 
 /// Runs a server that is useless without its node.
 pub(super) async fn while_connected<T>(
-    client: &Client,
+    client: &Cluster,
     server: impl Future<Output = Result<T, String>>,
 ) -> Result<(), Failure> {
     log_to_stderr();
     tokio::select! {
         served = server => served.map(drop).map_err(Failure::GuestAccess),
-        () = client.closed() => Err(Failure::GuestAccess("lost the connection to the node; run this again".to_owned())),
+        () = client.ninep().closed() => Err(Failure::GuestAccess("lost the connection to the node; run this again".to_owned())),
     }
 }
 
 /// Connects a local client to a target of `dial`.
 pub(super) async fn connect(
-    client: &Client,
+    client: &Cluster,
     vm: &str,
     target: &str,
     input: impl AsyncRead + Unpin,
     output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
-    relay(&explained(client, Session::dial(client, vm, target)).await?, input, output).await
+    relay(&Session::dial(client, vm, target).await?, input, output).await
 }
 
 pub(super) async fn relay(
@@ -158,8 +163,7 @@ async fn transfer(
     input: impl AsyncRead + Unpin,
     receive: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let send = async { if session.send(input).await? { session.end_input().await } else { Ok(()) } };
-    match session.run(send, receive).await? {
+    match session.run(session.send_and_end(input).err_into(), receive).await? {
         ((), 0) => Ok(()),
         _ => Err(Failure::GuestAccess("the connection was reset in the guest".to_owned())),
     }

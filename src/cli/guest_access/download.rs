@@ -4,10 +4,11 @@
 use super::Sink;
 use super::merge::merge;
 use super::paths::{DOWNLOAD_BITS, GuestPath, is_standard_stream, local};
-use super::session::{Session, SessionFile};
 use super::unpack::unpack;
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::{DOWNLOAD_SCRIPT, Session, SessionFile};
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use bytes::Bytes;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufReader};
@@ -15,7 +16,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-pub(super) const SCRIPT: &str = concat!(include_str!("prelude.sh"), include_str!("download.sh"));
 /// The longest first line of the script's output, in bytes.
 const HEADER_BYTES_MAX: usize = 32;
 
@@ -32,10 +32,11 @@ struct Staging {
     target: PathBuf,
 }
 
-pub(super) async fn download(client: &Client, source: &GuestPath, to: &Path, recursive: bool) -> Result<(), Failure> {
+pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, recursive: bool) -> Result<(), Failure> {
     let (sink, staging) = open_target(source, to)?;
     let recursive = recursive && staging.is_some();
-    let session = Session::start_script(client, &source.vm, SCRIPT, &[&source.path, &recursive.to_string()]).await?;
+    let session =
+        Session::start_script(client, &source.vm, DOWNLOAD_SCRIPT, &[&source.path, &recursive.to_string()]).await?;
     let receive = async {
         let Some((header, rest)) = read_header(&session.out).await? else { return Ok(None) };
         if header.is_directory && !recursive {
@@ -43,13 +44,14 @@ pub(super) async fn download(client: &Client, source: &GuestPath, to: &Path, rec
         }
         let mut sink = sink;
         sink.write(&rest).await?;
-        session.out.copy_to(sink).await.map(|()| Some(header))
+        sink.copy_from(&session.out).await.map(|()| Some(header))
     };
-    let header = session.run_script(async { Ok(()) }, receive).await.map_err(|failure| match failure {
+    let (header, warning) = session.run_script(async { Ok(()) }, receive).await.map_err(|failure| match failure {
         Failure::Output(error) if !is_standard_stream(to) => local(to)(error),
         other => other,
-    });
-    let header = header?.ok_or_else(malformed)?;
+    })?;
+    warning.iter().for_each(warn);
+    let header = header.ok_or_else(malformed)?;
     staging.map_or(Ok(()), |staging| staging.commit(header).map_err(local(&staging.target)))
 }
 

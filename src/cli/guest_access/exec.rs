@@ -1,10 +1,10 @@
 //! `blixard exec`.
 
-use super::session::{Session, attribute};
 use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::{Session, attribute};
+use blixard_command::failure::Failure;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use futures::TryFutureExt;
@@ -70,14 +70,14 @@ impl ExecOptions {
 }
 
 /// Runs the command and returns its exit status.
-pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
+pub async fn exec(client: &Cluster, args: &Exec) -> Result<ExitCode, Failure> {
     let place = Vec::from_iter(args.cwd.iter().map(|cwd| attribute("cwd", cwd)));
     run(client, &args.vm, &args.options, &args.command, &place).await
 }
 
 /// `place` has the attributes that say where in the guest it runs.
 pub(super) async fn run(
-    client: &Client,
+    client: &Cluster,
     vm: &str,
     args: &ExecOptions,
     command: &[String],
@@ -96,10 +96,9 @@ pub(super) async fn run(
     let fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
     let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };
 
-    let input =
-        async { if has_input && session.send(tokio::io::stdin()).await? { session.end_input().await } else { Ok(()) } };
+    let input = async { if has_input { session.send_and_end(tokio::io::stdin()).err_into().await } else { Ok(()) } };
     let (stdout, stderr) = (Sink::new(io::stdout())?, Sink::new(io::stderr())?);
-    let output = async { tokio::try_join!(session.out.copy_to(stdout), session.err.copy_to(stderr)) };
+    let output = async { tokio::try_join!(stdout.copy_from(&session.out), stderr.copy_from(&session.err)) };
     tokio::select! {
         done = session.run(input, output) => done.map(|(_, status)| ExitCode::from(status)),
         signal = hangup_signal(&session, fatal) => Ok(exit_code_for(signal)),

@@ -1,11 +1,10 @@
 //! `blixard exportfs`. Each client gets its own 9P server in the guest, and only bytes pass here.
 
 use super::dial::{connect, while_connected};
-use super::session::{Session, attribute};
 use crate::listen::{serve_private, socket_path};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::{Session, attribute};
+use blixard_command::failure::Failure;
 use clap::Args;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -34,9 +33,9 @@ fn parse_source(text: &str) -> Result<(String, String), &'static str> {
 }
 
 impl Exportfs {
-    pub(crate) async fn run(&self, client: &Client) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         let (vm, directory) = &self.source;
-        let vm = &Object::of_vm(client, vm).await?.id();
+        let vm = &client.vm(vm).view().await?.id.to_string();
         let target = attribute("dir", directory);
         // A client could report only an errno.
         Session::dial(client, vm, &target).await?;
@@ -44,7 +43,7 @@ impl Exportfs {
     }
 }
 
-async fn serve(client: &Client, vm: &str, target: &str, mut socket: UnixStream) -> Result<(), Failure> {
+async fn serve(client: &Cluster, vm: &str, target: &str, mut socket: UnixStream) -> Result<(), Failure> {
     let mut start = [0; PROBE.len()];
     socket.read_exact(&mut start).await.map_err(Failure::Input)?;
     if start == PROBE {

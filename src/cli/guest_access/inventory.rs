@@ -4,12 +4,12 @@ use super::DOMAIN;
 use super::ssh::{options, shell_line};
 use crate::kind::Filter;
 use crate::objects::read::bad_condition;
-use crate::vms::group::usable;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_ninep::client::Client;
+use crate::vms::group::is_usable;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::print;
 use clap::Args;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,17 +33,20 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    pub(crate) async fn run(&self, client: &Client, program: &[String]) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster, program: &[String]) -> Result<(), Failure> {
+        let me = client.me().await?;
         let mut conditions = self.conditions.clone();
         if !self.all && !conditions.iter().any(|condition| condition.starts_with("owner=")) {
-            conditions.push(format!("owner={}", Object::read_lines(client, "me").await?.get("user")));
+            conditions.push(format!("owner={}", me.user));
         }
         let mut filter = Filter::parse(crate::kind::vms()?, &conditions).map_err(bad_condition)?;
-        let vms = usable(client, |vm| {
-            let groups = Vec::from_iter(vm.words("spec/tags").into_iter().map(group_name));
-            filter.matches(&vm.0).then(|| (vm.label(), groups, variables(program, &vm)))
-        })
-        .await?;
+        // A condition may name a key that the view lacks.
+        let host = |json: Value| {
+            let vm = view::Vm::deserialize(&json).ok().filter(|vm| is_usable(vm, &me))?;
+            let groups = Vec::from_iter(vm.spec.tags().into_iter().map(group_name));
+            filter.matches(&json).then(|| (vm.label(), groups, variables(program, &vm)))
+        };
+        let vms = client.filter_map("vms", host).await?;
         filter.finish().map_err(bad_condition)?;
         let mut taken = BTreeSet::from_iter(vms.iter().map(|(name, ..)| name.clone()));
         let mut groups =
@@ -73,16 +76,16 @@ impl Inventory {
 }
 
 /// Ansible evaluates templates in variables, so they have no free text, such as the VM's note.
-fn variables(program: &[String], vm: &Object) -> Value {
+fn variables(program: &[String], vm: &view::Vm) -> Value {
     json!({
         // Ansible shares a connection among the hosts with one address.
-        "ansible_host": format!("vm-{}.blixard", vm.get("mac").replace(':', "")),
+        "ansible_host": format!("vm-{}.blixard", vm.mac.replace(':', "")),
         "ansible_ssh_common_args": shell_line(&options(program, vm)) + " -oStrictHostKeyChecking=accept-new",
-        "blixard_id": vm.value("id"),
-        "blixard_state": vm.value("state"),
-        "blixard_ip": vm.value("ip"),
-        "blixard_node": vm.value("node"),
-        "blixard_owner": vm.value("owner"),
+        "blixard_id": vm.id,
+        "blixard_state": vm.state,
+        "blixard_ip": vm.ip,
+        "blixard_node": vm.node,
+        "blixard_owner": vm.owner,
     })
 }
 

@@ -10,7 +10,6 @@ mod exportfs;
 mod inventory;
 mod merge;
 mod paths;
-mod session;
 mod share;
 mod ssh;
 mod ssh_line;
@@ -30,9 +29,10 @@ pub(super) use share::Share;
 pub(super) use share::holder;
 pub(super) use ssh::Ssh;
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_ninep::client::{Client, ClientError, Follow};
+use blixard_client::internal::SessionFile;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_ninep::client::ClientError;
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
 use std::io;
@@ -65,27 +65,13 @@ pub(super) fn exit_code_for(signal: SignalKind) -> ExitCode {
 }
 
 /// The VM with this host name, name or number.
-async fn find_host(client: &Client, host: &str) -> Result<Object, Failure> {
+async fn find_host(client: &Cluster, host: &str) -> Result<view::Vm, Failure> {
     if let Some(name) = host.strip_suffix(DOMAIN).filter(|name| !name.is_empty())
-        && let Some(vm) = Object::read_if_exists(client, &format!("vms/{name}")).await?
+        && let Some(vm) = client.vm(name).find().await?
     {
         return Ok(vm);
     }
-    Object::of_vm(client, host).await
-}
-
-/// The directory of the VM with this name or number.
-async fn vm_directory(client: &Client, vm: &str) -> Result<String, Failure> {
-    let not_found = || Failure::no_vm(vm);
-    if vm.contains('/') || matches!(vm, "" | "." | "..") {
-        return Err(not_found());
-    }
-    let directory = format!("vms/{vm}");
-    match client.stat(&format!("{directory}/ctl"), Follow::Last).await {
-        Ok(_) => Ok(directory),
-        Err(error) if matches!(code_of(&error), Some(Code::NotFound | Code::NotDirectory)) => Err(not_found()),
-        Err(error) => Err(at(&directory)(error)),
-    }
+    Ok(client.vm(host).view().await?)
 }
 
 /// The errno with which the server refused a request.
@@ -103,6 +89,16 @@ impl Sink {
     fn new(stream: impl AsFd) -> Result<Sink, Failure> {
         let descriptor = stream.as_fd().try_clone_to_owned().map_err(Failure::Output)?;
         Ok(Sink(std::fs::File::from(descriptor).into()))
+    }
+
+    async fn copy_from(mut self, source: &SessionFile) -> Result<(), Failure> {
+        loop {
+            let data = source.read().await?;
+            if data.is_empty() {
+                return Ok(());
+            }
+            self.write(&data).await?;
+        }
     }
 
     async fn write(&mut self, data: &[u8]) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! Local and guest paths of `blixard cp`, and the mode bits that a copy keeps.
 
-use blixard_client::failure::Failure;
+use blixard_client::internal::script_path;
+use blixard_command::failure::Failure;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -15,7 +16,7 @@ pub(super) const DOWNLOAD_BITS: u32 = 0o755;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GuestPath {
     pub(super) vm: String,
-    /// Starts with `/`, `./` or `~USER`, so that no tool takes it for an option.
+    /// From [`script_path`].
     pub(super) path: String,
 }
 
@@ -27,12 +28,7 @@ impl GuestPath {
             return Ok(None);
         }
         let (vm, path) = argument.to_str().and_then(|text| text.split_once(':')).ok_or_else(|| not_utf8(argument))?;
-        let path = match path.split('/').next() {
-            Some("~") => path.replacen('~', "~root", 1),
-            _ if path.starts_with(['/', '~']) => path.to_owned(),
-            _ => format!("./{path}"),
-        };
-        Ok(Some(GuestPath { vm: vm.to_owned(), path }))
+        Ok(Some(GuestPath { vm: vm.to_owned(), path: script_path(path) }))
     }
 
     /// See [`copy_name`].

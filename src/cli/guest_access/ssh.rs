@@ -1,12 +1,11 @@
 //! `blixard ssh`: OpenSSH, with `blixard dial` as its ProxyCommand.
 
-use super::session::Session;
 use super::ssh_line::{Settings, SshLine, cannot_run};
 use super::{DOMAIN, find_host};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
+use blixard_client::internal::Session;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
 use blixard_guest::ssh_keys::DEFAULT_USER_SCRIPT;
-use blixard_ninep::client::Client;
 use clap::Args;
 use sha2::{Digest, Sha256};
 use std::os::unix::process::CommandExt;
@@ -26,7 +25,7 @@ impl Ssh {
     }
 
     /// `program` is the command line of this program for the same cluster.
-    pub(crate) async fn run(&self, client: &Client, program: &[String]) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster, program: &[String]) -> Result<(), Failure> {
         let line = self.parse()?;
         let vm = find_host(client, line.host).await?;
         // Another user chooses the VM's name, so it must not be `localhost` or a host of the user's ssh_config.
@@ -44,24 +43,24 @@ impl Ssh {
             ssh.arg(format!("-oControlPath=\"{}-{suffix}\"", start.replace('%', "%%")));
         }
         if !has_user {
-            ssh.args(default_user(client, &vm.id()).await?.map(|user| format!("-l{user}")));
+            ssh.args(default_user(client, &vm.id.to_string()).await?.map(|user| format!("-l{user}")));
         }
         Err(cannot_run(&ssh.args(line.words()).args(["--", &host]).args(line.command).exec()))
     }
 }
 
-async fn default_user(client: &Client, vm: &str) -> Result<Option<String>, Failure> {
+async fn default_user(client: &Cluster, vm: &str) -> Result<Option<String>, Failure> {
     let name = Session::start_script(client, vm, DEFAULT_USER_SCRIPT, &[]).await?.out.read_message().await?;
     let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     Ok(is_name.then_some(name))
 }
 
 /// A host key is remembered under a name that no later VM has.
-pub(super) fn options(program: &[String], vm: &Object) -> [String; 2] {
-    let created = vm.get("created").replace([':', '.'], "-").to_lowercase();
+pub(super) fn options(program: &[String], vm: &view::Vm) -> [String; 2] {
+    let created = vm.created.replace([':', '.'], "-").to_lowercase();
     [
-        format!("-oProxyCommand={} dial {} %p", shell_line(program).replace('%', "%%"), vm.id()),
-        format!("-oHostKeyAlias=blixard-{}-{created}", vm.id()),
+        format!("-oProxyCommand={} dial {} %p", shell_line(program).replace('%', "%%"), vm.id),
+        format!("-oHostKeyAlias=blixard-{}-{created}", vm.id),
     ]
 }
 

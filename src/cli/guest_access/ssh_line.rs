@@ -1,6 +1,6 @@
 //! A command line of ssh(1), and the settings that ssh derives from it and from its configuration.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_text::kv;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;

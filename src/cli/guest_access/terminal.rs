@@ -1,6 +1,6 @@
 //! The terminal on standard input.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use rustix::termios::{
     OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
 };

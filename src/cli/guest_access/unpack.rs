@@ -4,7 +4,7 @@
 //! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are skipped.
 
 use super::paths::DOWNLOAD_BITS;
-use blixard_client::output::warn;
+use blixard_command::output::warn;
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};

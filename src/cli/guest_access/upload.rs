@@ -1,17 +1,16 @@
 //! Copies a file or a directory into a guest.
 
 use super::paths::{GuestPath, PERMISSION_BITS, copy_name, is_standard_stream, local, not_utf8};
-use super::session::Session;
 use crate::pack::{self, Holes};
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::{Session, UPLOAD_SCRIPT};
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use futures::future::BoxFuture;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use tokio::io::AsyncRead;
-
-const SCRIPT: &str = concat!(include_str!("prelude.sh"), include_str!("upload.sh"));
 
 /// The data to send, with the script's arguments.
 struct Source {
@@ -24,10 +23,10 @@ struct Source {
     mode: String,
 }
 
-pub(super) async fn upload(client: &Client, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
+pub(super) async fn upload(client: &Cluster, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
     let Source { data, archiver, name, mode } = Source::open(path, recursive).await?;
     let kind = if archiver.is_some() { "directory" } else { "file" };
-    let session = Session::start_script(client, &target.vm, SCRIPT, &[&target.path, kind, &name, &mode]).await?;
+    let session = Session::start_script(client, &target.vm, UPLOAD_SCRIPT, &[&target.path, kind, &name, &mode]).await?;
     let input = async {
         if !session.send(data).await? {
             return Ok(());
@@ -36,9 +35,11 @@ pub(super) async fn upload(client: &Client, path: &Path, target: &GuestPath, rec
             archiver.await.map_err(local(path))?;
         }
         // This commits the copy.
-        session.end_input().await
+        session.end_input().await.map_err(Failure::from)
     };
-    session.run_script(input, async { Ok(()) }).await
+    let ((), warning) = session.run_script(input, async { Ok(()) }).await?;
+    warning.iter().for_each(warn);
+    Ok(())
 }
 
 impl Source {
@@ -85,18 +86,18 @@ mod tests {
             assert!(output.status.success(), "{args:?}");
             output.stdout
         };
-        let download = super::super::download::SCRIPT;
+        let download = blixard_client::internal::DOWNLOAD_SCRIPT;
         fs::create_dir(path("d")).unwrap();
-        run(SCRIPT, &["./d", "file", "-f $x", "640"], b"one");
+        run(UPLOAD_SCRIPT, &["./d", "file", "-f $x", "640"], b"one");
         std::os::unix::fs::symlink("d/-f $x", path("link")).unwrap();
-        run(SCRIPT, &["./link", "file", "", ""], b"two");
+        run(UPLOAD_SCRIPT, &["./link", "file", "", ""], b"two");
         assert_eq!(run(download, &["./d/-f $x", "false"], b""), b"file 640\ntwo");
 
         let reply = run(download, &["./d", "true"], b"");
         let archive = reply.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
-        run(SCRIPT, &["./copy/", "directory", "d", "750"], archive);
+        run(UPLOAD_SCRIPT, &["./copy/", "directory", "d", "750"], archive);
         fs::write(path("copy/-f $x"), "stale").unwrap();
-        run(SCRIPT, &["./copy", "directory", ".", "750"], archive);
+        run(UPLOAD_SCRIPT, &["./copy", "directory", ".", "750"], archive);
         fs::create_dir(path("unpacked")).unwrap();
         super::super::unpack::unpack(archive, &path("unpacked")).unwrap();
         for copy in ["copy/-f $x", "unpacked/-f $x"] {

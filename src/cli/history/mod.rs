@@ -7,10 +7,10 @@ mod usage;
 pub(super) use usage::{Usage, usage};
 
 use super::files::read_stdin;
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::warn;
-use blixard_client::text::print_file;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::warn;
+use blixard_command::text::print_file;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use clap::Args;
@@ -44,7 +44,7 @@ impl FormatArgs {
     }
 }
 
-pub(super) async fn sql(client: &Client, args: &Sql) -> Result<(), Failure> {
+pub(super) async fn sql(client: &Cluster, args: &Sql) -> Result<(), Failure> {
     let statement = if args.statement == "-" { read_stdin()? } else { args.statement.clone().into_bytes() };
     if statement.is_empty() {
         return Err(Failure::InvalidArguments("the statement is empty; give one such as 'select * from jobs limit 5'"));
@@ -53,13 +53,14 @@ pub(super) async fn sql(client: &Client, args: &Sql) -> Result<(), Failure> {
     print_rows(client, &statement, args.format).await
 }
 
-async fn print_rows(client: &Client, statement: &[u8], format: FormatArgs) -> Result<(), Failure> {
+async fn print_rows(client: &Cluster, statement: &[u8], format: FormatArgs) -> Result<(), Failure> {
     let path = format.path();
-    let file =
-        client.open(path, open::READ_WRITE).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
+    let file = client.ninep().open(path, open::READ_WRITE).await.map_err(|error| {
+        match error.is_refused_with(Code::NotFound) {
             true => Failure::User("the history was not found: the node is too old, or your account is confined".into()),
             false => at(path)(error),
-        })?;
+        }
+    })?;
     for part in statement.chunks(file.write_max().max(1)) {
         file.write(0, part).await.map_err(at(path))?;
     }

@@ -1,11 +1,10 @@
 //! `blixard usage`: CPU and memory hours per user, computed by one query.
 
 use super::{FormatArgs, print_rows};
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::warn;
-use blixard_ninep::client::Client;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use blixard_ninep::linux::open;
-use blixard_text::kv;
 use blixard_text::time::{self, rfc3339};
 use blixard_text::{Refusal, attrs::shown, duration, name, sql};
 use clap::Args;
@@ -26,12 +25,11 @@ pub(crate) struct Usage {
     format: FormatArgs,
 }
 
-pub(crate) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> {
+pub(crate) async fn usage(client: &Cluster, args: &Usage) -> Result<(), Failure> {
     // The rows have the cluster's times, from which this host's clock may differ.
-    let clock = client.read_all("clock").await.map_err(at("clock"))?;
-    let clock = String::from_utf8_lossy(&clock);
+    let clock: view::Clock = client.read_fields("clock").await?;
     let refused = |refusal: Refusal| Failure::User(refusal.message);
-    let now_ms = time::parse(kv::value(&clock, "now").unwrap_or_default(), 0).map_err(refused)?;
+    let now_ms = time::parse(&clock.now, 0).map_err(refused)?;
     print_rows(client, args.statement(now_ms).map_err(refused)?.as_bytes(), args.format).await?;
     let since_ms = parse_past_time(&args.since, now_ms).map_err(refused)?;
     if let Some(start_ms) = history_start(client, now_ms).await.filter(|start_ms| since_ms < *start_ms) {
@@ -41,8 +39,8 @@ pub(crate) async fn usage(client: &Client, args: &Usage) -> Result<(), Failure> 
 }
 
 /// None if the node is too old to tell.
-async fn history_start(client: &Client, now_ms: u64) -> Option<u64> {
-    let file = client.open("history/query.csv", open::READ_WRITE).await.ok()?;
+async fn history_start(client: &Cluster, now_ms: u64) -> Option<u64> {
+    let file = client.ninep().open("history/query.csv", open::READ_WRITE).await.ok()?;
     let statement = format!("SELECT ifnull(since, {}) || 'Z' AS since FROM coverage", time_literal(now_ms));
     let rows = file.write_and_read(statement.as_bytes()).await.ok()?;
     time::parse(String::from_utf8_lossy(&rows).lines().nth(1)?, now_ms).ok()

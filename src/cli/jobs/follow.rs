@@ -3,13 +3,14 @@
 use super::received::Received;
 use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_job, read_state};
 use crate::vms::logs::last_lines;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::{print, stdout_closed};
-use blixard_client::progress::{Spinner, record_output, with_spinner};
-use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_client::view::{Job, JobState, Node, NodeState};
+use blixard_client::{Cluster, Error};
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::{print, stdout_closed};
+use blixard_command::progress::{Spinner, record_output, with_spinner};
+use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
-use blixard_text::Code;
+use blixard_text::{Code, one_line};
 use futures::future::try_join;
 use std::io::{self, Write};
 use std::sync::atomic::Ordering;
@@ -24,7 +25,7 @@ const EXIT_TIMED_OUT: u8 = 124;
 pub(super) const EXIT_CANCELLED: u8 = 128 + 2;
 
 /// Follows a job, or each member of an array in turn. Returns the first non-zero exit status.
-pub(super) async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
+pub(super) async fn follow_all(client: &Cluster, job: &str) -> Result<u8, Failure> {
     let (mut code, members) = (0, array_members(client, job).await?);
     for member in &members {
         let ended = match follow(client, member, None).await {
@@ -34,7 +35,7 @@ pub(super) async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure
             {
                 let _ignored = writeln!(io::stderr(), "blixard: job {member}: its output has expired");
                 let state = read_state(client, job).await?;
-                if is_final(&state) && state != "succeeded" { 1 } else { 0 }
+                if is_final(&state) && state != JobState::Succeeded { 1 } else { 0 }
             }
             Ok(Outcome { status: 0, is_complete: false }) => EXIT_NEVER_RAN,
             ended => ended?.status,
@@ -64,11 +65,11 @@ struct Printed {
 
 impl Printed {
     /// Counts all but the last lines of the output so far as printed.
-    async fn skip_to_tail(&self, client: &Client, job: &str, lines: Option<usize>) -> Result<(), Failure> {
+    async fn skip_to_tail(&self, client: &Cluster, job: &str, lines: Option<usize>) -> Result<(), Failure> {
         let Some(lines) = lines else { return Ok(()) };
         for (name, shown) in [("out", &self.out), ("err", &self.err)] {
             let path = format!("jobs/{job}/{name}");
-            let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
+            let file = client.ninep().open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
             let mut kept = Vec::new();
             loop {
                 let part = file.read(shown.bytes() + kept.len() as u64).await.map_err(at(&path))?;
@@ -84,10 +85,10 @@ impl Printed {
     }
 
     /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
-    fn check_complete(&self, job: &str, result: &Object) -> bool {
+    fn check_complete(&self, job: &str, result: &Job) -> bool {
         let mut is_complete = true;
-        for (key, name, received) in [("out", "output", &self.out), ("err", "error", &self.err)] {
-            let written: u64 = result.number(&format!("exit/{key}")).unwrap_or(0);
+        let Some(exit) = &result.exit else { return true };
+        for (written, name, received) in [(exit.out, "output", &self.out), (exit.err, "error", &self.err)] {
             let missing = received.missing(written);
             if missing > 0 {
                 is_complete = false;
@@ -104,12 +105,12 @@ impl Printed {
 
 /// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
 /// the last one has output.
-pub(super) async fn follow(client: &Client, job: &str, tail: Option<usize>) -> Result<Outcome, Failure> {
+pub(super) async fn follow(client: &Cluster, job: &str, tail: Option<usize>) -> Result<Outcome, Failure> {
     let path = format!("jobs/{job}/events");
-    let mut events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    let mut events = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let (mut lines, mut offset) = (String::new(), 0);
     // The `running` event may be too old to be replayed.
-    let is_running = read_state(client, job).await? == "running";
+    let is_running = read_state(client, job).await? == JobState::Running;
     let mut printed = Printed { tail, ..Printed::default() };
     if is_running {
         print_new_attempt(client, job, &mut printed).await?;
@@ -139,7 +140,7 @@ pub(super) async fn follow(client: &Client, job: &str, tail: Option<usize>) -> R
                 return finish(client, job, printed).await;
             }
             // We fell too far behind and the event stream was closed. Reopen it.
-            events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+            events = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
             (lines, offset) = (String::new(), 0);
         }
     }
@@ -147,7 +148,7 @@ pub(super) async fn follow(client: &Client, job: &str, tail: Option<usize>) -> R
 
 /// Awaits a read of the job's events. If none comes soon, prints why the job waits, unless that is `last_reason`.
 async fn await_events<T>(
-    client: &Client,
+    client: &Cluster,
     job: &str,
     label: &str,
     last_reason: &mut String,
@@ -158,7 +159,7 @@ async fn await_events<T>(
         return events;
     }
     // The reason is only a hint. A lost connection also fails the read of the events.
-    let why = client.read_all(&format!("jobs/{job}/why")).await.unwrap_or_default();
+    let why = client.ninep().read_all(&format!("jobs/{job}/why")).await.unwrap_or_default();
     let reason = describe_wait(job, &String::from_utf8_lossy(&why));
     if reason != *last_reason {
         record_output(reason.as_bytes());
@@ -181,12 +182,12 @@ fn describe_wait(job: &str, why: &str) -> String {
 }
 
 /// Prints the current attempt's output unless it was printed already.
-async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) -> Result<(), Failure> {
+async fn print_new_attempt(client: &Cluster, job: &str, printed: &mut Printed) -> Result<(), Failure> {
     let status = read_job(client, job).await?;
-    let attempt = status.number("attempt").unwrap_or(0);
+    let attempt = status.attempt;
     // A lost attempt has no output; reading now would return the next attempt's.
-    let is_queued = matches!(status.get("state"), "pending" | "ready");
-    if attempt <= printed.attempt || (is_queued && !status.value("exit").is_object()) {
+    let is_queued = matches!(status.state, JobState::Pending | JobState::Ready);
+    if attempt <= printed.attempt || (is_queued && status.exit.is_none()) {
         return Ok(());
     }
     let tail = printed.tail;
@@ -196,24 +197,21 @@ async fn print_new_attempt(client: &Client, job: &str, printed: &mut Printed) ->
 }
 
 /// Prints the last attempt's output if it ended before we saw it running, and reports how the job ended.
-async fn finish(client: &Client, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
+async fn finish(client: &Cluster, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
     let result = read_job(client, job).await?;
     print_new_attempt(client, job, &mut printed).await?;
     let is_complete = printed.check_complete(job, &result);
-    let (exit_kind, number) = result.get("exit/how").split_once(' ').unwrap_or((result.get("exit/how"), ""));
-    let number = number.parse::<u8>().unwrap_or_default();
-    let state = result.get("state");
-    if state != "succeeded" {
-        let error = result.message("error");
-        let _ =
-            writeln!(io::stderr(), "blixard: job {job}: {state}{}{error}", if error.is_empty() { "" } else { ": " });
+    if result.state != JobState::Succeeded {
+        let error = result.error.as_deref().map(|error| format!(": {}", one_line(error))).unwrap_or_default();
+        let _ignored = writeln!(io::stderr(), "blixard: job {job}: {}{error}", result.state);
     }
-    let status = match (state, exit_kind) {
-        ("succeeded", _) => 0,
-        ("cancelled", _) => EXIT_CANCELLED,
-        ("timed-out", _) => EXIT_TIMED_OUT,
-        (_, "code") => number.max(1),
-        (_, "signal") => number.saturating_add(128),
+    let exit = result.exit.unwrap_or_default();
+    let status = match (result.state, exit.code(), exit.signal()) {
+        (JobState::Succeeded, ..) => 0,
+        (JobState::Cancelled, ..) => EXIT_CANCELLED,
+        (JobState::TimedOut, ..) => EXIT_TIMED_OUT,
+        (_, Some(code), _) => u8::try_from(code).unwrap_or_default().max(1),
+        (_, _, Some(signal)) => u8::try_from(signal).unwrap_or_default().saturating_add(128),
         _ => EXIT_NEVER_RAN,
     };
     Ok(Outcome { status, is_complete })
@@ -221,11 +219,11 @@ async fn finish(client: &Client, job: &str, mut printed: Printed) -> Result<Outc
 
 /// Copies the current attempt's stdout and stderr to ours until both end. Retries while the node is unreachable, since
 /// the job may still be running there. Stops if the attempt was lost with its node.
-async fn stream_output(client: &Client, job: &str, printed: &Printed) -> Result<(), Failure> {
+async fn stream_output(client: &Cluster, job: &str, printed: &Printed) -> Result<(), Failure> {
     let line = Spinner::new(&format!("job {job}: no output yet"));
     let copy = async |name: &str, shown: &Received| {
         let path = format!("jobs/{job}/{name}");
-        let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
         copy_to(&file, &path, name == "err", shown, Some(&line)).await
     };
     loop {
@@ -248,26 +246,24 @@ async fn stream_output(client: &Client, job: &str, printed: &Printed) -> Result<
 
 /// True if the attempt's output may still be readable from its currently unreachable node. False if the attempt was
 /// lost with the node.
-async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result<bool, Failure> {
+async fn is_output_available(client: &Cluster, job: &str, attempt: u64) -> Result<bool, Failure> {
     let status = read_job(client, job).await?;
-    if status.number("attempt") != Some(attempt) {
+    if status.attempt != attempt {
         return Ok(false);
     }
-    if status.get("state") == "running" {
+    if status.state == JobState::Running {
         return Ok(true);
     }
-    let node = status.get("node").to_owned();
+    let node = status.node.unwrap_or_default();
     // Do not wait for the output if the job continues elsewhere or its node was removed.
-    let has_ended = is_final(status.get("state")) && status.value("exit").is_object();
+    let has_ended = is_final(&status.state) && status.exit.is_some();
     if !has_ended || node.is_empty() {
         return Ok(false);
     }
-    match Object::read(client, &format!("nodes/{node}")).await {
-        Ok(status) if status.get("state") != "lost" => Ok(true),
-        Ok(_) | Err(Failure::At { error: ClientError::Refused { .. }, .. }) => {
-            Err(Failure::OutputUnreachable { job: job.to_owned(), node })
-        }
-        Err(failure) => Err(failure),
+    match client.view::<Node>(&format!("nodes/{node}")).await {
+        Ok(status) if status.state != NodeState::Lost => Ok(true),
+        Ok(_) | Err(Error::Refused { .. }) => Err(Failure::OutputUnreachable { job: job.to_owned(), node }),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -306,14 +302,14 @@ async fn copy_to(
 }
 
 /// Returns false if the attempt has ended and part of its output is missing.
-pub(super) async fn print_once(client: &Client, job: &str, tail: Option<usize>) -> Result<bool, Failure> {
+pub(super) async fn print_once(client: &Cluster, job: &str, tail: Option<usize>) -> Result<bool, Failure> {
     // Read first: an attempt that ends later has more output. If this fails, so does the open below.
     let result = read_job(client, job).await.unwrap_or_default();
     let printed = Printed::default();
     printed.skip_to_tail(client, job, tail).await?;
     for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
         let path = format!("jobs/{job}/{name}");
-        let file = client.open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
+        let file = client.ninep().open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
         copy_to(&file, &path, name == "err", shown, None).await?;
     }
     Ok(printed.check_complete(job, &result))

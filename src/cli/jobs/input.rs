@@ -2,8 +2,9 @@
 
 use super::{cancel_one, read_job};
 use crate::pack::{self, Holes};
-use blixard_client::failure::{Failure, at};
-use blixard_ninep::client::{Client, ClientError, ClientFile};
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use futures::FutureExt;
@@ -40,16 +41,20 @@ pub(super) fn archive(dir: &Path) -> io::Result<InputSource> {
 }
 
 /// True if the job's input has been closed as complete.
-async fn is_input_complete(client: &Client, job: &str) -> Result<bool, Failure> {
+async fn is_input_complete(client: &Cluster, job: &str) -> Result<bool, Failure> {
     let status = read_job(client, job).await?;
-    Ok(status.value("input/whole") == true)
+    Ok(status.input.is_some_and(|input| input.whole))
 }
 
 /// Skips the input that the job already has, and fails if it differs. With `id=` the job may be from an earlier
 /// submission. Returns false if its input is already complete.
-pub(super) async fn skip_sent_input(client: &Client, job: &str, (input, _): &mut InputSource) -> Result<bool, Failure> {
+pub(super) async fn skip_sent_input(
+    client: &Cluster,
+    job: &str,
+    (input, _): &mut InputSource,
+) -> Result<bool, Failure> {
     let path = format!("jobs/{job}/in");
-    let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+    let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let mismatch = || Failure::InputMismatch { job: job.to_owned() };
     let mut offset = 0;
     loop {
@@ -73,10 +78,10 @@ pub(super) async fn skip_sent_input(client: &Client, job: &str, (input, _): &mut
 
 /// Sends the input until it ends or the job ends. On a failure, cancels the job, so that it does not take partial input
 /// for complete.
-pub(super) async fn feed_or_cancel(client: &Client, job: &str, source: InputSource) -> Result<(), Failure> {
+pub(super) async fn feed_or_cancel(client: &Cluster, job: &str, source: InputSource) -> Result<(), Failure> {
     let path = format!("jobs/{job}/in");
     // Closing the file ends the input, so it stays open until after any cancellation.
-    let file = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
+    let file = client.ninep().open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
     match feed(&file, &path, source).await {
         Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::Busy.errno() => {
             // Either the job has ended without the rest, or another client has closed its input.
@@ -101,8 +106,8 @@ pub(crate) fn input_of(path: &str) -> Option<&str> {
 }
 
 /// `blixard write jobs/ID/in`: streams standard input, which need not fit in one write.
-pub(crate) async fn write_input(client: &Client, path: &str) -> Result<(), Failure> {
-    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+pub(crate) async fn write_input(client: &Cluster, path: &str) -> Result<(), Failure> {
+    let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
     let fed = feed(&file, path, (Box::new(tokio::io::stdin()), async { Ok(()) }.boxed())).await;
     // The node knows of its own failures, but would take the close after this one for the end of the input.
     if let (Err(Failure::Input(_)), Some(job)) = (&fed, input_of(path)) {

@@ -7,13 +7,14 @@ mod run_words;
 mod simulated;
 
 use crate::files::write_line;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::text::{cat, quote_attribute};
-use blixard_client::{env_file, warnings};
+use blixard_client::Cluster;
+use blixard_client::view::{Job, JobState};
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::{cat, quote_attribute};
+use blixard_command::{env_file, warnings};
+use blixard_ninep::client::ClientError;
 use blixard_ninep::client::error_log::{explain, read_error_log};
-use blixard_ninep::client::{Client, ClientError};
 use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -81,7 +82,7 @@ pub struct Logs {
 }
 
 /// Submits a job, and follows it if requested.
-pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure> {
+pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure> {
     let (cmd, attrs) = run_words::split(&run.cmd, &run.attrs)?;
     let has = |attribute: &str| attrs.iter().any(|word| word.starts_with(attribute));
     if run.follow && has("every=") {
@@ -111,7 +112,7 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
         None => None,
     };
     let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
-    let file = client.open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
+    let file = client.ninep().open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
     let number = file.write_and_read(line.as_bytes()).await.map_err(at("jobs/new"))?;
     let job = String::from_utf8_lossy(&number).trim().to_owned();
     let work = async {
@@ -154,9 +155,9 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
 static CHUNKS_PRINTED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns when the cancelled job has ended and our output is no longer being read.
-async fn output_stalled(client: &Client, job: &str) {
+async fn output_stalled(client: &Cluster, job: &str) {
     // If this read fails, no more output will arrive either.
-    let _ended = client.read_first(&format!("jobs/{job}/wait")).await;
+    let _ended = client.ninep().read_first(&format!("jobs/{job}/wait")).await;
     let mut before = None;
     while before != Some(CHUNKS_PRINTED.load(Ordering::Relaxed)) {
         before = Some(CHUNKS_PRINTED.load(Ordering::Relaxed));
@@ -166,7 +167,7 @@ async fn output_stalled(client: &Client, job: &str) {
 
 /// Sends the job its input, and follows it if requested.
 async fn feed_and_follow(
-    client: &Client,
+    client: &Cluster,
     job: &str,
     source: Option<InputSource>,
     follows: bool,
@@ -200,36 +201,36 @@ async fn feed_and_follow(
 }
 
 /// The members of an array, or the job itself if it is not an array.
-async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failure> {
+async fn array_members(client: &Cluster, job: &str) -> Result<Vec<String>, Failure> {
     let array = read_job(client, job).await?;
-    let members = array.number("id").zip(array.number("members")).map(|(id, count)| id + 1..=id + count);
+    let members = array.members.map(|count| array.id + 1..=array.id + u64::from(count));
     Ok(members.map_or_else(|| vec![job.to_owned()], |members| members.map(|member| member.to_string()).collect()))
 }
 
-async fn read_state(client: &Client, job: &str) -> Result<String, Failure> {
+async fn read_state(client: &Cluster, job: &str) -> Result<JobState, Failure> {
     let path = format!("jobs/{job}/state");
-    let state = client.read_all(&path).await.map_err(at(&path))?;
-    Ok(String::from_utf8_lossy(&state).trim().to_owned())
+    let state = client.read(&path).await?;
+    Ok(String::from_utf8_lossy(&state).trim().into())
 }
 
-fn is_final(state: &str) -> bool {
-    !matches!(state, "pending" | "ready" | "assigned" | "running")
+fn is_final(state: &JobState) -> bool {
+    !matches!(state, JobState::Pending | JobState::Ready | JobState::Assigned | JobState::Running)
 }
 
-async fn has_ended(client: &Client, job: &str) -> Result<bool, Failure> {
+async fn has_ended(client: &Cluster, job: &str) -> Result<bool, Failure> {
     read_state(client, job).await.map(|state| is_final(&state))
 }
 
-async fn read_job(client: &Client, job: &str) -> Result<Object, Failure> {
-    Object::read(client, &format!("jobs/{job}")).await
+async fn read_job(client: &Cluster, job: &str) -> Result<Job, Failure> {
+    Ok(client.view(&format!("jobs/{job}")).await?)
 }
 
 /// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
 /// affect the others.
-pub(super) async fn logs(client: &Client, number: u64, logs: &Logs) -> Result<ExitCode, Failure> {
+pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in array_members(client, &number.to_string()).await? {
-        let before = read_error_log(client).await;
+        let before = read_error_log(client.ninep()).await;
         let printed = match logs.follow {
             true => follow(client, &job, logs.tail).await.map(|outcome| outcome.is_complete),
             false => print_once(client, &job, logs.tail).await,
@@ -243,20 +244,20 @@ pub(super) async fn logs(client: &Client, number: u64, logs: &Logs) -> Result<Ex
 }
 
 /// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.
-async fn report_refusal(client: &Client, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
+async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
     let Err(Failure::At { path, error: error @ ClientError::Refused { .. } }) = done else {
         return done.map(|()| true);
     };
-    let error = explain(client, error, before).await;
+    let error = explain(client.ninep(), error, before).await;
     let _ignored = writeln!(io::stderr(), "blixard: {path}: {error}");
     Ok(false)
 }
 
 /// Cancels each job. One job's failure does not affect the others.
-pub(super) async fn cancel(client: &Client, jobs: &[u64]) -> Result<ExitCode, Failure> {
+pub(super) async fn cancel(client: &Cluster, jobs: &[u64]) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
-        let before = read_error_log(client).await;
+        let before = read_error_log(client.ninep()).await;
         let cancelled = cancel_one(client, &job.to_string()).await;
         if !report_refusal(client, cancelled, before).await? {
             code = ExitCode::FAILURE;
@@ -265,11 +266,11 @@ pub(super) async fn cancel(client: &Client, jobs: &[u64]) -> Result<ExitCode, Fa
     Ok(code)
 }
 
-async fn cancel_one(client: &Client, job: &str) -> Result<(), Failure> {
+async fn cancel_one(client: &Cluster, job: &str) -> Result<(), Failure> {
     write_line(client, &format!("jobs/{job}/ctl"), "cancel").await
 }
 
-pub(super) async fn list(client: &Client, as_json: bool) -> Result<(), Failure> {
+pub(super) async fn list(client: &Cluster, as_json: bool) -> Result<(), Failure> {
     let path = if as_json { "jobs/json" } else { "jobs/list" };
     cat(client, &[path.to_owned()]).await
 }

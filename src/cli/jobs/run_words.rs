@@ -1,6 +1,6 @@
 //! Tells the command of `blixard run` from its attributes.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 
 /// Returns the command and the attributes. If every word contains `=`, the first is the command, unless it would run
 /// nothing. Otherwise the command is the first word that does not look like an attribute, or is empty.

@@ -1,26 +1,36 @@
 //! Names what the verb `forget` of a node or a storage gives up.
 
 use crate::kind::Kind;
-use blixard_client::failure::Failure;
-use blixard_client::json::{self, Object};
-use blixard_client::output::{confirm, print_error};
-use blixard_ninep::client::Client;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::{confirm, print_error};
 use std::io::{self, IsTerminal};
 
 pub(super) fn gives_up_disks(kind: &Kind, verb: &str) -> bool {
-    verb == "forget" && !kind.facts.holds_disks_as.is_empty()
+    verb == "forget" && matches!(&*kind.directory, "nodes" | "storage")
 }
 
 /// Asks on a terminal, unless the user has agreed already.
-pub(super) async fn announce(client: &Client, kind: &Kind, names: &[String], has_agreed: bool) -> Result<(), Failure> {
-    let is_named = |object: &Object, key: &str| names.iter().any(|name| name == object.get(key));
-    let there = |object: Object| kind.facts.holds_disks_as.iter().any(|key| is_named(&object, key)).then_some(object);
-    // A shared disk outlasts its node.
-    let loses_disk = |object: &Object| object.get("storage_name") == "local" || is_named(object, "storage_name");
-    let vms = json::filter_map(client, "vms", there).await?;
-    let (with_disks, others) = vms.into_iter().partition(loses_disk);
-    let mut volumes = json::filter_map(client, "volumes", there).await?;
-    volumes.retain(loses_disk);
+pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], has_agreed: bool) -> Result<(), Failure> {
+    let is_named = |place: Option<&String>| place.is_some_and(|place| names.contains(place));
+    let is_node = kind.directory == "nodes";
+    let mut with_disks = Vec::new();
+    let mut others = Vec::new();
+    for vm in client.vms().await? {
+        let is_on_node = is_node && (is_named(vm.node.as_ref()) || is_named(vm.disk_from.as_ref()));
+        let is_in_storage = !is_node && is_named(vm.storage_name.as_ref());
+        // A shared disk outlasts its node.
+        if is_in_storage || is_on_node && vm.storage_name.as_deref() == Some("local") {
+            with_disks.push(vm.label());
+        } else if is_on_node {
+            others.push(vm.label());
+        }
+    }
+    let is_lost = |volume: &view::Volume| match is_node {
+        true => is_named(volume.node.as_ref()) && volume.storage_name == "local",
+        false => names.contains(&volume.storage_name),
+    };
+    let volumes = client.filter_map("volumes", |volume| is_lost(&volume).then_some(volume.name)).await?;
     let losses = [
         line("VMs whose disks and snapshots are given up", with_disks),
         line("volumes that are given up", volumes),
@@ -37,9 +47,9 @@ pub(super) async fn announce(client: &Client, kind: &Kind, names: &[String], has
     Ok(())
 }
 
-fn line(title: &str, objects: Vec<Object>) -> String {
+fn line(title: &str, objects: Vec<String>) -> String {
     if objects.is_empty() {
         return String::new();
     }
-    format!("\n  {title} ({}): {}", objects.len(), Vec::from_iter(objects.iter().map(Object::label)).join(" "))
+    format!("\n  {title} ({}): {}", objects.len(), objects.join(" "))
 }

@@ -6,8 +6,8 @@ pub(crate) mod write;
 
 use crate::kind::Kind;
 use crate::kind::VerbDoc;
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use read::{List, Show};
 use std::process::ExitCode;
@@ -75,7 +75,7 @@ impl ObjectCommand {
         ObjectCommand { kind, action: Action::List(List::all(json)) }
     }
 
-    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let kind = self.kind;
         match &self.action {
             Action::List(list) => list.run(client, kind).await?,

@@ -3,13 +3,15 @@
 use crate::kind::Filter;
 use crate::kind::Kind;
 use crate::readable::{self, Rounder};
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::{self, Object};
-use blixard_client::text::cat;
-use blixard_client::vm::parse_vm;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::output::print_array;
+use blixard_command::text::{cat, parse_vm};
 use blixard_text::Refusal;
 use clap::Args;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::collections::BTreeSet;
 
 #[derive(Debug, Clone, Args)]
@@ -38,11 +40,29 @@ pub struct Show {
 pub(crate) struct Found {
     /// It has the object's number if that is possible, because a name could pass to another during a question.
     pub(crate) directory: String,
-    pub(crate) object: Object,
+    pub(crate) label: String,
+}
+
+/// What the views of all kinds have in common.
+#[derive(Default, Deserialize)]
+pub(crate) struct Names {
+    id: Option<u64>,
+    name: Option<String>,
+}
+
+impl Names {
+    fn number(&self) -> Option<String> {
+        self.id.map(|id| id.to_string())
+    }
+
+    /// Its name, or its number if it has none.
+    pub(crate) fn label(&self) -> String {
+        self.name.clone().or(self.number()).unwrap_or_default()
+    }
 }
 
 /// All objects are found before any is changed.
-pub(crate) async fn find_all(client: &Client, kind: &Kind, names: &[String]) -> Result<Vec<Found>, Failure> {
+pub(crate) async fn find_all(client: &Cluster, kind: &Kind, names: &[String]) -> Result<Vec<Found>, Failure> {
     let mut all = Vec::new();
     for name in names {
         all.push(find(client, kind, name).await?);
@@ -50,18 +70,22 @@ pub(crate) async fn find_all(client: &Client, kind: &Kind, names: &[String]) -> 
     Ok(all)
 }
 
-pub(super) async fn find(client: &Client, kind: &Kind, name: &str) -> Result<Found, Failure> {
+async fn find(client: &Cluster, kind: &Kind, name: &str) -> Result<Found, Failure> {
+    let names: Names = read_one(client, kind, name).await?;
+    let entry = names.number().filter(|_| kind.is_numbered).unwrap_or_else(|| name.to_owned());
+    Ok(Found { directory: format!("{}/{entry}", kind.directory), label: names.label() })
+}
+
+pub(crate) async fn read_one<T: DeserializeOwned>(client: &Cluster, kind: &Kind, name: &str) -> Result<T, Failure> {
     let name = parse_vm(name).map_err(|refusal| Failure::Object(refusal.message))?;
     let noun = kind.facts.noun;
     let missing =
         || Failure::Object(format!("{} '{name}' was not found: see 'blixard {noun} list'", noun.replace("vm", "VM")));
-    let object = Object::read_if_exists(client, &format!("{}/{name}", kind.directory)).await?.ok_or_else(missing)?;
-    let entry = object.number("id").filter(|_| kind.is_numbered).map_or(name, |id| id.to_string());
-    Ok(Found { directory: format!("{}/{entry}", kind.directory), object })
+    client.find(&format!("{}/{name}", kind.directory)).await?.ok_or_else(missing)
 }
 
 impl Show {
-    pub(crate) async fn run(&self, client: &Client, kind: &Kind) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster, kind: &Kind) -> Result<(), Failure> {
         let Found { directory, .. } = find(client, kind, &self.object).await?;
         if self.json {
             cat(client, &[format!("{directory}/json")]).await
@@ -80,20 +104,20 @@ impl List {
         self.conditions.is_empty() && self.tag.is_empty()
     }
 
-    pub(crate) async fn run(&self, client: &Client, kind: &Kind) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, client: &Cluster, kind: &Kind) -> Result<(), Failure> {
         let path = format!("{}/list", kind.directory);
         match (self.json, self.is_whole()) {
             (true, true) => return cat(client, &[format!("{}/json", kind.directory)]).await,
             (true, false) => {
-                return json::print_array(&self.select(client, kind, |object| object.0.to_string()).await?);
+                return print_array(&self.select(client, kind, Value::to_string).await?);
             }
             (false, true) => return readable::print_file(client, &path).await,
             (false, false) => {}
         }
         // The first column is the number or the name.
-        let keys =
-            BTreeSet::from_iter(self.select(client, kind, |object| [object.id(), object.label()]).await?.concat());
-        let table = client.read_all(&path).await.map_err(at(&path))?;
+        let selected = self.select(client, kind, |object| Names::deserialize(object).unwrap_or_default()).await?;
+        let keys = BTreeSet::from_iter(selected.into_iter().flat_map(|names| [names.number(), names.name]).flatten());
+        let table = client.read(&path).await?;
         let table = String::from_utf8_lossy(&table);
         let mut lines = table.split_inclusive('\n');
         let is_selected = |line: &&str| line.split(' ').next().is_some_and(|key| keys.contains(key));
@@ -103,14 +127,14 @@ impl List {
     /// Maps the objects that meet the conditions.
     pub(crate) async fn select<T>(
         &self,
-        client: &Client,
+        client: &Cluster,
         kind: &Kind,
-        map: impl Fn(&Object) -> T,
+        map: impl Fn(&Value) -> T,
     ) -> Result<Vec<T>, Failure> {
         let conditions = Vec::from_iter(self.tag.iter().map(|tag| format!("tag={tag}")).chain(self.conditions.clone()));
         let mut filter = Filter::parse(kind, &conditions).map_err(bad_condition)?;
         let selected =
-            json::filter_map(client, &kind.directory, |object| filter.matches(&object.0).then(|| map(&object))).await?;
+            client.filter_map(&kind.directory, |object| filter.matches(&object).then(|| map(&object))).await?;
         filter.finish().map(|()| selected).map_err(bad_condition)
     }
 }

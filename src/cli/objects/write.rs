@@ -1,21 +1,23 @@
 //! Creates and deletes objects, and writes verbs to them.
 
 use super::forget;
-use super::read::{Found, find, find_all};
-use crate::files::{self, WaitTimeout};
+use super::read::{Found, find_all, read_one};
+use crate::files::{WaitFile, WaitTimeout};
 use crate::kind::Kind;
-use blixard_client::failure::{Failure, at, explained};
-use blixard_client::json::{Object, settle};
-use blixard_client::output::{confirm, print, print_error, warn};
-use blixard_client::progress::with_spinner;
-use blixard_client::text::quote_attribute;
-use blixard_client::vm::until_devices_are_set;
-use blixard_client::warnings;
-use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
+use blixard_client::internal::line;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::{confirm, print, print_error, warn};
+use blixard_command::progress::with_spinner;
+use blixard_command::warnings;
 use clap::Args;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+
+/// The verbs whose work may take hours, or wait for a node's return. Only `--wait` waits for them.
+const BACKGROUND_VERBS: [&str; 3] = ["drain", "leave", "search"];
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Create {
@@ -51,7 +53,7 @@ pub(super) struct Verb {
 }
 
 impl Create {
-    pub(super) async fn run(&self, client: &Client, kind: &Kind) -> Result<(), Failure> {
+    pub(super) async fn run(&self, client: &Cluster, kind: &Kind) -> Result<(), Failure> {
         let mut words = self.attrs.clone();
         if let Some(name) = words.first_mut().filter(|word| !word.contains('=')) {
             let has = |key: &str| kind.attributes().iter().any(|doc| doc.name == key);
@@ -61,33 +63,28 @@ impl Create {
         if kind.attributes().iter().any(|doc| doc.name == "in") && !words.iter().any(|word| word.starts_with("in=")) {
             words.push("in=none".to_owned());
         }
-        let line = Vec::from_iter(words.iter().map(|word| quote_attribute(word))).join(" ") + "\n";
-        let path = format!("{}/new", kind.directory);
-        let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-        let reply = file.write_and_read(line.as_bytes()).await.map_err(at(&path))?;
-        warnings::after_new(client, &kind.directory, &line, &reply).await;
-        let number = String::from_utf8_lossy(&reply);
-        let name = words.iter().find_map(|word| word.strip_prefix("name=")).unwrap_or(number.trim());
-        await_outcome(client, kind, &format!("{}/{name}", kind.directory), "create").await?;
+        let number = warnings::create(client, &kind.directory, &line("", &words)).await?;
+        let name = words.iter().find_map(|word| word.strip_prefix("name=")).unwrap_or(&number);
+        await_creation(client, kind, name).await?;
         if self.json {
-            return print(format!("{}\n", find(client, kind, name).await?.object.0).as_bytes());
+            return print(format!("{}\n", read_one::<Value>(client, kind, name).await?).as_bytes());
         }
-        if kind.is_numbered { print(&reply) } else { Ok(()) }
+        if kind.is_numbered { print(format!("{number}\n").as_bytes()) } else { Ok(()) }
     }
 }
 
 impl Delete {
-    pub(super) async fn run(&self, client: &Client, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(&self, client: &Cluster, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
         let all = find_all(client, kind, &self.objects).await?;
         if let Some(loss) = kind.facts.loss.filter(|_| !self.yes) {
-            confirm_deletion(all.iter().map(|found| format!("{}, with {loss}", found.object.label())))?;
+            confirm_deletion(all.iter().map(|found| format!("{}, with {loss}", found.label)))?;
         }
-        Ok(for_each(&all, async |found| write_verb(client, found, verb, &[], None).await).await)
+        Ok(for_each(&all, async |found| Ok(client.call(&found.directory, verb).await.map(drop)?)).await)
     }
 }
 
 impl Verb {
-    pub(super) async fn run(&self, client: &Client, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(&self, client: &Cluster, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
         let (names, attrs) = split_operands(&self.objects);
         if names.is_empty() {
             return Err(NO_NAME);
@@ -99,14 +96,22 @@ impl Verb {
         if forget::gives_up_disks(kind, verb) {
             forget::announce(client, kind, names, self.yes).await?;
         }
-        let act = async |found: &Found| {
-            write_verb(client, found, verb, attrs, self.wait).await?;
-            if let Some(vm) = found.object.number("vm").filter(|_| verb == "set") {
-                until_devices_are_set(client, &vm.to_string(), attrs, "").await?;
-            }
-            await_outcome(client, kind, &found.directory, verb).await
-        };
-        Ok(for_each(&all, act).await)
+        Ok(for_each(&all, async |found| self.send(client, found, verb, attrs).await).await)
+    }
+
+    async fn send(&self, client: &Cluster, found: &Found, verb: &str, attrs: &[String]) -> Result<(), Failure> {
+        let directory = &found.directory;
+        let wait_file = WaitFile::open_if_requested(client, directory, self.wait).await?;
+        let mut call = client.call(directory, &verb_line(verb, attrs)).await?;
+        if let Some(file) = wait_file {
+            file.print_state(&[]).await?;
+        }
+        if BACKGROUND_VERBS.contains(&verb) {
+            return Ok(());
+        }
+        let outcome = with_spinner(&format!("waiting for {directory}"), call.wait()).await;
+        call.warnings().iter().for_each(warn);
+        Ok(outcome?)
     }
 }
 
@@ -140,26 +145,28 @@ pub(crate) async fn for_each<T>(all: &[T], act: impl AsyncFn(&T) -> Result<(), F
     exit_code
 }
 
-pub(crate) async fn write_verb(
-    client: &Client,
-    found: &Found,
-    verb: &str,
-    attrs: &[String],
-    wait: Option<WaitTimeout>,
-) -> Result<(), Failure> {
+pub(crate) fn verb_line(verb: &str, attrs: &[String]) -> String {
     // A key file may have CRLF line ends.
-    let words = attrs.iter().map(|word| quote_attribute(&word.replace('\r', "")));
-    let line = words.fold(verb.to_owned(), |line, word| line + " " + &word);
-    explained(client, files::write(client, &format!("{}/ctl", found.directory), Some(&line), false, wait)).await
+    line(verb, &Vec::from_iter(attrs.iter().map(|word| word.replace('\r', ""))))
 }
 
-/// If the verb can fail after its write, waits for that.
-async fn await_outcome(client: &Client, kind: &Kind, directory: &str, verb: &str) -> Result<(), Failure> {
-    let Some((_, key)) = kind.facts.outcomes.iter().find(|(awaited, _)| *awaited == verb) else { return Ok(()) };
-    with_spinner(&format!("waiting for {directory}"), settle(client, directory)).await?;
-    let object = Object::read(client, directory).await?;
-    if *key == "error" {
-        object.words("warnings").into_iter().for_each(warn);
-    }
-    object.text(key).map_or(Ok(()), |error| Err(Failure::Object(error.to_owned())))
+/// Nodes set these kinds up after the write. The object is new, so its error is that of this creation.
+async fn await_creation(client: &Cluster, kind: &Kind, name: &str) -> Result<(), Failure> {
+    let directory = &format!("{}/{name}", kind.directory);
+    let error = match &*kind.directory {
+        "volumes" => settled::<view::Volume>(client, directory).await?.error,
+        "storage" => settled::<view::Storage>(client, directory).await?.error,
+        "backups" => {
+            let plan: view::Plan = settled(client, directory).await?;
+            plan.warnings.iter().for_each(warn);
+            plan.error
+        }
+        _ => None,
+    };
+    error.map_or(Ok(()), |error| Err(Failure::Object(error)))
+}
+
+async fn settled<T: DeserializeOwned>(client: &Cluster, directory: &str) -> Result<T, Failure> {
+    with_spinner(&format!("waiting for {directory}"), client.settle(directory)).await?;
+    Ok(client.view(directory).await?)
 }

@@ -2,10 +2,10 @@
 
 mod diff;
 
-use blixard_client::failure::{Failure, at};
-use blixard_client::output::print;
-use blixard_client::text::cat;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, at};
+use blixard_command::output::print;
+use blixard_command::text::cat;
 use blixard_text::{Code, name};
 use clap::Subcommand;
 use diff::Inventory;
@@ -40,7 +40,7 @@ fn parse_serial(text: &str) -> Result<String, &'static str> {
     is_serial.then(|| text.to_owned()).ok_or("give a serial such as 7, or SERIAL.VERSION for one that was used twice")
 }
 
-pub(super) async fn run(client: &Client, command: &TofuCommand) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, command: &TofuCommand) -> Result<(), Failure> {
     match command {
         TofuCommand::List { name: None, json } => {
             cat(client, &[if *json { "tofu/json" } else { "tofu/list" }.to_owned()]).await
@@ -50,7 +50,7 @@ pub(super) async fn run(client: &Client, command: &TofuCommand) -> Result<(), Fa
         }
         TofuCommand::Diff { name, from, to } => {
             // The newest version may have been written through another node. Without a quorum, older ones still work.
-            let _synced = client.read_all("sync").await;
+            let _synced = client.ninep().read_all("sync").await;
             let (from, to) = (inventory(client, name, from).await?, inventory(client, name, to).await?);
             print(from.changes_to(&to).as_bytes())
         }
@@ -61,12 +61,13 @@ fn history(name: &str) -> Result<String, Failure> {
     name::check(name).map(|()| format!("tofu/{name}/history")).map_err(|refusal| Failure::Tofu(refusal.message))
 }
 
-async fn inventory(client: &Client, name: &str, serial: &str) -> Result<Inventory, Failure> {
+async fn inventory(client: &Cluster, name: &str, serial: &str) -> Result<Inventory, Failure> {
     let path = format!("{}/{serial}/state", history(name)?);
     let failure = |reason: &str| Failure::Tofu(format!("serial {serial} of workspace '{name}' {reason}"));
-    let document = client.read_all(&path).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
-        true => failure(&format!("was not found: see 'blixard tofu list {name}'")),
-        false => at(&path)(error),
-    })?;
+    let document =
+        client.ninep().read_all(&path).await.map_err(|error| match error.is_refused_with(Code::NotFound) {
+            true => failure(&format!("was not found: see 'blixard tofu list {name}'")),
+            false => at(&path)(error),
+        })?;
     Inventory::of(&document).map_err(|reason| failure(&reason))
 }

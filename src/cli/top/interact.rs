@@ -7,9 +7,9 @@ use super::model::view::{Message, Target, View};
 use super::render;
 use super::screen::Screen;
 use crate::guest_access::OpenConsole;
-use blixard_client::failure::{Failure, explained};
-use blixard_client::vm::write;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, explained};
+use blixard_command::vm::write;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -85,7 +85,7 @@ async fn conclude(reply: Result<Reply, Failure>, screen: &mut Screen, stdin: &mu
     Ok(message.unwrap_or_else(|failure| Message::Error(failure.to_string())))
 }
 
-fn connected(feed: &Feed) -> Result<Rc<Client>, Failure> {
+fn connected(feed: &Feed) -> Result<Rc<Cluster>, Failure> {
     feed.client().ok_or_else(|| Failure::Vm("not connected; nothing was sent".to_owned()))
 }
 

@@ -14,7 +14,7 @@ mod screen;
 
 use super::client::ConnectArgs;
 use super::guest_access::{catch_all_signals, exit_code_for};
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use std::process::ExitCode;
 
 /// Runs until the user quits or a signal arrives. Only the first connection has to succeed.

@@ -1,6 +1,6 @@
 //! Takes over the terminal, and restores it on drop and on a panic.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use ratatui::backend::CrosstermBackend;
 use ratatui::crossterm::terminal::{disable_raw_mode, enable_raw_mode, is_raw_mode_enabled};
 use ratatui::{Frame, Terminal};

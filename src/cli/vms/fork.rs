@@ -1,18 +1,14 @@
-//! `blixard fork`: one write to `vms/new`, and the wait for the copies.
+//! `blixard fork`: the verb `fork`, and the wait for the copies.
 
 use super::parse_duration;
-use super::wait::{self, Goal};
-use crate::files::write_line;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::{print, warn};
-use blixard_client::text::quote_attribute;
-use blixard_client::vm::{volume_names, write};
-use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
+use super::wait::{self, Deadline};
+use blixard_client::internal::line;
+use blixard_client::{Call, Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::{print, warn};
 use clap::Args;
-use futures::future::{join_all, try_join_all};
-use std::time::{Duration, Instant};
+use futures::future::join_all;
+use std::time::Duration;
 use tokio::time::timeout;
 
 const COUNT_MAX: i64 = 100;
@@ -38,40 +34,60 @@ pub struct Fork {
     no_wait: bool,
 }
 
-pub(super) async fn run(client: &Client, fork: &Fork) -> Result<(), Failure> {
-    let lines = String::from_iter((1..=fork.count.unwrap_or(1)).map(|number| fork.line(number)));
-    let path = "vms/new";
-    let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
-    let reply = file.write_and_read(lines.as_bytes()).await.map_err(at(path))?;
-    let ids = String::from_utf8_lossy(&reply);
-    if !fork.no_wait {
-        // Read at once, so that a rollback spares the volumes that are attached later.
-        let forks = try_join_all(ids.lines().map(|id| Object::of_vm(client, id))).await?;
-        if let Err(failure) = await_ready(client, &forks, fork.timeout).await {
-            return Err(roll_back(client, fork, &forks, failure).await);
-        }
-    }
-    let first = Object::of_vm(client, ids.lines().next().unwrap_or_default()).await.unwrap_or_default();
-    if first.value("volumes").is_array() && first.value("spec/expire_volumes").is_null() {
+pub(super) async fn run(client: &Cluster, fork: &Fork) -> Result<(), Failure> {
+    let ids = if fork.no_wait {
+        // Unlike those of a call, these forks stay if one of them fails.
+        client.create("vms", &fork.lines("", &format!("fork={}", fork.source))).await?
+    } else {
+        fork_and_wait(client, fork).await?.join("\n")
+    };
+    let first = client.vm(ids.lines().next().unwrap_or_default()).view().await.unwrap_or_default();
+    if !first.volumes.is_empty() && first.spec.expire_volumes().is_none() {
         warn("a fork's copies of volumes will stay after it is deleted; expire-volumes=yes deletes them with it");
     }
-    print(&reply)
+    print(format!("{ids}\n").as_bytes())
 }
 
-async fn await_ready(client: &Client, forks: &[Object], limit: Duration) -> Result<(), Failure> {
-    let started = Instant::now();
-    for vm in forks {
-        wait::until(client, &vm.id(), Goal::Ready, Some(limit.saturating_sub(started.elapsed()))).await?;
+/// Returns their numbers.
+async fn fork_and_wait(client: &Cluster, fork: &Fork) -> Result<Vec<String>, Failure> {
+    let malformed = Failure::InvalidArguments("write VM/SNAPSHOT, as in web/nightly");
+    let (source, snapshot) = fork.source.split_once('/').ok_or(malformed)?;
+    let mut call = client.vm(source).call(&fork.lines("fork", &format!("snapshot={snapshot}"))).await?;
+    let ids = call.created().await?;
+    // Read at once, so that a rollback spares the volumes that are attached later.
+    let mut forks = Vec::new();
+    for id in &ids {
+        forks.extend(client.vm(id).find().await?);
+    }
+    match await_ready(client, &mut call, &ids, Deadline::after(Some(fork.timeout))).await {
+        Ok(()) => Ok(ids),
+        Err(failure) => Err(roll_back(client, fork, &forks, failure).await),
+    }
+}
+
+async fn await_ready(client: &Cluster, call: &mut Call, ids: &[String], deadline: Deadline) -> Result<(), Failure> {
+    let last = client.vm(ids.last().cloned().unwrap_or_default());
+    let outcome = wait::with_phase(&last, deadline.run(call.wait())).await;
+    call.warnings().iter().for_each(warn);
+    outcome.transpose()?;
+    // After a timeout, this explains the first fork that is not ready.
+    for id in ids {
+        wait::ready(client, &client.vm(id), deadline).await?;
     }
     Ok(())
 }
 
-/// With `id=`, the copies may be those of an earlier run, and so they stay.
-async fn roll_back(client: &Client, fork: &Fork, forks: &[Object], failure: Failure) -> Failure {
+/// The node deletes the forks after a failure, but it does not know `--timeout`. With `id=`, they may be those of an
+/// earlier run, and so they stay.
+async fn roll_back(client: &Cluster, fork: &Fork, forks: &[view::Vm], failure: Failure) -> Failure {
     let is_keyed = fork.attrs.iter().any(|word| word.starts_with("id="));
-    let remaining = forks.iter().map(|vm| async move {
-        let is_deleted = !is_keyed && matches!(timeout(DELETE_TIMEOUT, delete(client, vm)).await, Ok(Ok(())));
-        (!is_deleted).then(|| vm.id())
+    let remaining = forks.iter().map(|status| async move {
+        let vm = client.vm(status.id);
+        if matches!(vm.find().await, Ok(None)) {
+            return None;
+        }
+        let is_deleted = !is_keyed && matches!(timeout(DELETE_TIMEOUT, vm.discard_fork(status)).await, Ok(Ok(())));
+        (!is_deleted).then(|| status.id.to_string())
     });
     match Vec::from_iter(join_all(remaining).await.into_iter().flatten()).join(" ").as_str() {
         "" => Failure::Vm(format!("{failure}; the forks are deleted")),
@@ -79,37 +95,18 @@ async fn roll_back(client: &Client, fork: &Fork, forks: &[Object], failure: Fail
     }
 }
 
-/// Deletes a fork and its copies of volumes. An expiry completes even if this command does not.
-async fn delete(client: &Client, vm: &Object) -> Result<(), Failure> {
-    // A node with a full disk accepts only the expiry.
-    let unprotect = if vm.value("spec").get("protect").is_some_and(|value| value == true) { " protect=no" } else { "" };
-    expire(client, &vm.id(), &format!("kill\nset expires=1ms{unprotect}\n")).await?;
-    if vm.value("spec/expire_volumes") == true {
-        return Ok(());
-    }
-    for name in volume_names(vm) {
-        write_line(client, &format!("volumes/{name}/ctl"), "delete").await?;
-    }
-    Ok(())
-}
-
-/// Writes verbs that make the VM expire, and waits until it is gone.
-pub(super) async fn expire(client: &Client, vm: &str, verbs: &str) -> Result<(), Failure> {
-    let path = format!("vms/{vm}/events");
-    let events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    write(client, vm, "ctl", verbs).await?;
-    // The stream ends with the VM.
-    while events.read(0).await.is_ok_and(|lines| !lines.is_empty()) {}
-    Ok(())
-}
-
 impl Fork {
-    fn line(&self, number: u32) -> String {
-        let numbered = |word: &String| match word.split_once('=') {
-            Some(("name" | "id", _)) if self.count.is_some() => format!("{word}-{number}"),
-            _ => word.clone(),
-        };
-        let words = self.attrs.iter().map(numbered).chain([format!("fork={}", self.source)]);
-        Vec::from_iter(words.map(|word| quote_attribute(&word))).join(" ") + "\n"
+    /// One for each copy. `source` is the attribute that names the snapshot.
+    fn lines(&self, verb: &str, source: &str) -> String {
+        let mut lines = String::new();
+        for number in 1..=self.count.unwrap_or(1) {
+            let numbered = |word: &String| match word.split_once('=') {
+                Some(("name" | "id", _)) if self.count.is_some() => format!("{word}-{number}"),
+                _ => word.clone(),
+            };
+            let words = Vec::from_iter(self.attrs.iter().map(numbered).chain([source.to_owned()]));
+            lines += &(line(verb, &words) + "\n");
+        }
+        lines
     }
 }

@@ -1,8 +1,8 @@
 //! `--all` and `--tag`.
 
-use blixard_client::failure::Failure;
-use blixard_client::json::{self, Object};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::view::{self, Role, VmState};
+use blixard_command::failure::Failure;
 use clap::Args;
 
 #[derive(Debug, Clone, Default, Args)]
@@ -23,14 +23,16 @@ impl Group {
     /// The names or numbers of the group's VMs to which a command applies.
     pub(crate) async fn select(
         &self,
-        client: &Client,
-        applies: impl Fn(&Object) -> bool,
+        client: &Cluster,
+        applies: impl Fn(&view::Vm) -> bool,
     ) -> Result<Vec<String>, Failure> {
         if !self.is_given() {
             return Ok(Vec::new());
         }
-        let has_tags = |vm: &Object| self.tag.iter().all(|tag| vm.words("spec/tags").contains(&tag.as_str()));
-        let tagged = usable(client, |vm| has_tags(&vm).then(|| applies(&vm).then(|| vm.label()))).await?;
+        let me = client.me().await?;
+        let is_member =
+            |vm: &view::Vm| is_usable(vm, &me) && self.tag.iter().all(|tag| vm.spec.tags().contains(&tag.as_str()));
+        let tagged = client.filter_map("vms", |vm| is_member(&vm).then(|| applies(&vm).then(|| vm.label()))).await?;
         if tagged.is_empty() && !self.tag.is_empty() {
             return Err(Failure::Vm(format!("none of your VMs has tags={}; see 'blixard list'", self.tag.join(","))));
         }
@@ -38,14 +40,8 @@ impl Group {
     }
 }
 
-/// Maps the VMs that the user may start and enter.
-pub(crate) async fn usable<T>(client: &Client, mut map: impl FnMut(Object) -> Option<T>) -> Result<Vec<T>, Failure> {
-    let me = Object::read_lines(client, "me").await?;
-    let user = me.get("user");
-    let is_usable =
-        |vm: &Object| me.get("role") == "admin" || vm.get("owner") == user || vm.words("spec/users").contains(&user);
-    json::filter_map(client, "vms", |vm| {
-        Some(vm).filter(|vm| is_usable(vm) && vm.get("state") != "deleting").and_then(&mut map)
-    })
-    .await
+/// Whether the user may start and enter it.
+pub(crate) fn is_usable(vm: &view::Vm, me: &view::Me) -> bool {
+    let is_permitted = me.role == Role::Admin || vm.owner == me.user || vm.spec.users().contains(&me.user.as_str());
+    is_permitted && vm.state != VmState::Deleting
 }

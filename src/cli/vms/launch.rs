@@ -1,16 +1,16 @@
 //! `blixard launch`: `vms/new`, `userdata`, `start` and `ready` in one command.
 
 use super::parse_duration;
-use super::wait::{self, Goal};
+use super::wait::{self, Deadline};
 use crate::userdata;
 use blixard_backup::operation::is_supported;
-use blixard_client::env_file;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::{print, warn};
-use blixard_client::text::quote_attribute;
-use blixard_client::vm::{create, write};
-use blixard_ninep::client::Client;
+use blixard_client::view::{self, VmState};
+use blixard_client::{Cluster, Vm};
+use blixard_command::env_file;
+use blixard_command::failure::Failure;
+use blixard_command::output::{print, warn};
+use blixard_command::text::quote_attribute;
+use blixard_command::warnings;
 use blixard_text::attrs::shown;
 use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
@@ -44,23 +44,24 @@ pub struct Launch {
     no_wait: bool,
 }
 
-pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure> {
     let mut spec = spec_line(launch)?;
     if !launch.attrs.iter().any(|word| word.starts_with("display=")) && needs_display(client, &launch.image).await {
         spec.insert_str(0, "display=vnc ");
     }
     let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, path)).transpose()?;
-    let id = create(client, &spec).await?;
+    let id = warnings::create(client, "vms", &spec).await?;
+    let vm = client.vm(&id);
     if let Err(failure) = start(client, &id, userdata.as_deref()).await {
-        return Err(roll_back(client, &id, failure).await);
+        return Err(roll_back(&vm, failure).await);
     }
     print(format!("{id}\n").as_bytes())?;
     if launch.no_wait {
         return Ok(());
     }
-    wait::until(client, &id, Goal::Ready, Some(launch.timeout)).await?;
-    let status = Object::of_vm(client, &id).await.unwrap_or_default();
-    if let Some(place) = status.text("url").or(status.text("ip").filter(|_| io::stderr().is_terminal())) {
+    let status = wait::ready(client, &vm, Deadline::after(Some(launch.timeout))).await?;
+    let address = status.ip.filter(|_| io::stderr().is_terminal());
+    if let Some(place) = status.url.or(address.map(|address| address.to_string())) {
         // The VM is ready whether or not this can be printed.
         let _ = writeln!(io::stderr(), "{} is ready at {place}", launch.name);
     }
@@ -68,10 +69,9 @@ pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure>
 }
 
 /// Most installers use no serial console.
-async fn needs_display(client: &Client, image: &str) -> bool {
-    let is_iso =
-        Object::read(client, &format!("images/{image}")).await.is_ok_and(|image| image.text("format") == Some("iso"));
-    is_iso && is_supported(client).await.unwrap_or_default()
+async fn needs_display(client: &Cluster, image: &str) -> bool {
+    let image: view::Image = client.view(&format!("images/{image}")).await.unwrap_or_default();
+    image.format.as_deref() == Some("iso") && is_supported(client).await.unwrap_or_default()
 }
 
 /// The line for `vms/new`.
@@ -104,20 +104,22 @@ fn read_userdata(launch: &Launch, path: &Path) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&blixard_userdata::verbatim(userdata.text.as_bytes())).into_owned())
 }
 
-async fn start(client: &Client, id: &str, userdata: Option<&str>) -> Result<(), Failure> {
+async fn start(client: &Cluster, id: &str, userdata: Option<&str>) -> Result<(), Failure> {
     if let Some(text) = userdata {
-        write(client, id, "userdata", text).await?;
+        client.write(&format!("vms/{id}/userdata"), text).await?;
     }
     // The server holds this back until the user data is committed, and refuses it if that fails.
-    write(client, id, "ctl", "start\n").await
+    client.vm(id).start().await?;
+    Ok(())
 }
 
 /// Deletes the VM, so that the corrected command can be run again. A VM that has ever started is kept: the start may
 /// have taken effect after all, or `id=` may have returned an older VM.
-async fn roll_back(client: &Client, id: &str, failure: Failure) -> Failure {
-    let is_deleted = match Object::of_vm(client, id).await {
-        Ok(status) if status.get("state") == "defined" => {
-            write(client, id, "ctl", &format!("delete version={}\n", status.value("version"))).await.is_ok()
+async fn roll_back(vm: &Vm, failure: Failure) -> Failure {
+    let id = vm.name();
+    let is_deleted = match vm.view().await {
+        Ok(status) if status.state == VmState::Defined => {
+            vm.call(&format!("delete version={}", status.version)).await.is_ok()
         }
         _ => false,
     };

@@ -3,23 +3,23 @@
 use crate::kind;
 use crate::objects::read::List;
 use crate::readable::Rounder;
-use blixard_client::failure::Failure;
-use blixard_client::json;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::view::ServiceState;
+use blixard_command::failure::Failure;
 use blixard_text::columns::Table;
 use blixard_text::size;
 use serde::Deserialize;
 
 const COLUMNS: [&str; 10] = ["name", "state", "health", "address", "cpus", "memory", "disk", "node", "owner", "tags"];
 
-/// The keys of a VM's `json` that the columns need. An anonymous user gets only some of them.
+/// The part of a VM's view that the columns need, which is faster to parse. An anonymous user gets only some keys.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Row {
     id: u64,
     name: Option<String>,
     state: Option<String>,
-    service: Option<String>,
+    service: Option<ServiceState>,
     health: Option<String>,
     node_lost: bool,
     ip: Option<String>,
@@ -43,7 +43,7 @@ impl Row {
         let current = self.machine.as_ref().unwrap_or(&self.spec);
         let cells = [
             Some(self.name.unwrap_or_else(|| self.id.to_string())),
-            if self.service.as_deref() == Some("restarting") { self.service } else { self.state },
+            if self.service == Some(ServiceState::Restarting) { Some("restarting".to_owned()) } else { self.state },
             if self.node_lost { Some("node-lost".to_owned()) } else { self.health },
             self.ip,
             current.cpus.map(|cpus| cpus.to_string()),
@@ -57,15 +57,15 @@ impl Row {
     }
 }
 
-pub(super) async fn run(client: &Client, list: &List) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, list: &List) -> Result<(), Failure> {
     if list.json {
         return list.run(client, kind::vms()?).await;
     }
     let rows: Vec<Row> = if list.is_whole() {
-        json::filter_map_typed(client, "vms", Some).await?
+        client.list("vms").await?
     } else {
         // A condition may name any key.
-        let selected = list.select(client, kind::vms()?, |vm| Row::deserialize(&vm.0)).await?;
+        let selected = list.select(client, kind::vms()?, |vm| Row::deserialize(vm)).await?;
         Result::from_iter(selected).map_err(|error| Failure::Object(format!("vms/json is malformed: {error}")))?
     };
     let mut table = Table::new(&COLUMNS);

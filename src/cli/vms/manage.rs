@@ -1,20 +1,30 @@
 //! `blixard set` and `delete`, which do more for VMs than for other kinds.
 
+use super::batch::Batch;
 use super::children::Children;
+use super::describe;
 use super::group::Group;
-use super::{describe, power};
+use super::wait::{self, Deadline};
 use crate::kind;
-use crate::objects::read::{Found, find_all};
-use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, split_operands, write_verb};
-use blixard_client::env_file;
-use blixard_client::failure::Failure;
-use blixard_client::output::print_error;
-use blixard_client::vm::{until_deleted, until_devices_are_set};
-use blixard_ninep::client::Client;
+use crate::objects::read::read_one;
+use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, split_operands, verb_line};
+use blixard_client::view::{self, VmState};
+use blixard_client::{Call, Cluster, Error, Vm};
+use blixard_command::env_file;
+use blixard_command::failure::Failure;
+use blixard_command::output::{print_error, warn};
+use blixard_command::progress::with_spinner;
 use clap::Args;
+use futures::StreamExt;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// A node that is down deletes its VMs when it is back.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A sleeping VM with volumes has to wake and shut down first.
+const FORCED_DELETE_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 #[derive(Debug, Clone, Args)]
 pub struct Set {
@@ -47,68 +57,107 @@ pub struct Delete {
 }
 
 impl Set {
-    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let (names, attrs) = split_operands(&self.objects);
         let attrs = [&env_file::attributes(&self.env_file)?, attrs].concat();
         if attrs.is_empty() {
             return Err(NO_ATTRIBUTE);
         }
-        let has_keys = attrs.iter().any(|word| word.starts_with("ssh-key="));
-        let set = async |vm: &Found| {
-            let mut written = write_verb(client, vm, "set", &attrs, None).await;
-            // Saved memory needs the same hardware, whereas a running VM takes a change for its next start.
-            if written.is_err() && super::power::wake(client, &vm.object.id()).await {
-                written = write_verb(client, vm, "set", &attrs, None).await;
-            }
-            written?;
-            describe::after_set(client, &vm.object.id(), has_keys).await?;
-            until_devices_are_set(client, &vm.object.id(), &attrs, vm.object.get("device_error")).await
+        let line = verb_line("set", &attrs);
+        let set = async |status: &view::Vm| {
+            let vm = client.vm(status.id);
+            wait::outcome(&vm, &mut vm.call(&line).await?, Deadline::NEVER).await
         };
         Ok(for_each(&select(client, names, &self.group).await?, set).await)
     }
 }
 
 impl Delete {
-    pub(super) async fn run(&self, client: &Client) -> Result<ExitCode, Failure> {
+    pub(super) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let vms = select(client, &self.objects, &self.group).await?;
         let mut families = Vec::new();
         for vm in &vms {
-            families.push((vm, Children::of(client, &vm.object).await?));
+            families.push((vm, Children::of(client, vm).await?));
         }
         if !self.yes && !vms.is_empty() {
             if self.group.is_given() && !io::stdin().is_terminal() {
                 return Err(Failure::InvalidArguments("without a terminal, --all and --tag need --yes"));
             }
             confirm_deletion(
-                families.iter().map(|(vm, children)| describe::loss(&vm.object, self.volumes) + &children.fate()),
+                families.iter().map(|(vm, children)| describe::loss(vm, self.volumes) + &children.fate()),
             )?;
         }
-        if self.force {
-            power::kill_for_deletion(client, vms.iter().map(|vm| &vm.object)).await;
-        }
-        let attrs = Vec::from_iter(self.volumes.then(|| "volumes=yes".to_owned()));
         // Children first, because they would be gone after their parent.
         families.sort_by_key(|(_, children)| children.vms.len());
-        let delete = async |(vm, children): &(&Found, Children)| {
-            write_verb(client, vm, "delete", &attrs, None).await?;
-            if !children.fate().is_empty() {
-                print_error(format_args!("{} is deleted{}", vm.object.label(), children.fate()));
-                children.until_gone(client).await;
+        Ok(self.delete(client, &families).await)
+    }
+
+    async fn delete(&self, client: &Cluster, families: &[(&view::Vm, Children)]) -> ExitCode {
+        let force = if self.force { " force=yes" } else { "" };
+        let volumes = if self.volumes { " volumes=yes" } else { "" };
+        let mut batch = Batch::new(&format!("delete{force}{volumes}"));
+        let mut accepted = Vec::new();
+        for family @ (vm, _) in families {
+            match batch.send(client.vm(vm.id)).await {
+                Ok(()) => accepted.push(family),
+                Err(error) => print_error(Failure::from(error)),
             }
-            describe::remaining_volumes(client, &vm.object).await;
-            Ok(())
-        };
-        let exit_code = for_each(&families, delete).await;
-        until_deleted(client, vms.iter().map(|vm| vm.object.id())).await;
-        Ok(exit_code)
+        }
+        let deadline = Deadline::after(Some(if self.force { FORCED_DELETE_TIMEOUT } else { DELETE_TIMEOUT }));
+        let finish = async |vm: Vm, call: Result<Call, Error>| await_deletion(&vm, call, deadline).await;
+        let results: Vec<_> = with_spinner("deleting", batch.results(&finish).collect()).await;
+        if results.iter().any(|result| matches!(result, Ok(Deletion::Continues))) {
+            warn("the deletion continues in the background; see 'blixard list state=deleting'");
+        }
+        let is_success = results.iter().filter(|result| result.is_ok()).count() == families.len();
+        for ((vm, children), result) in accepted.into_iter().zip(results) {
+            match result {
+                Ok(_) => report_deletion(client, vm, children).await,
+                Err(failure) => print_error(failure),
+            }
+        }
+        if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 }
 
-async fn select(client: &Client, names: &[String], group: &Group) -> Result<Vec<Found>, Failure> {
-    match (names, group.is_given()) {
-        ([], false) => Err(NO_NAME),
-        ([], true) => find_all(client, kind::vms()?, &group.select(client, |_| true).await?).await,
-        (_, false) => find_all(client, kind::vms()?, names).await,
-        (_, true) => Err(Failure::InvalidArguments("give either names, or --all or --tag")),
+enum Deletion {
+    Complete,
+    /// The VM keeps its ports, addresses and quota until its node has removed its files.
+    Continues,
+}
+
+async fn await_deletion(vm: &Vm, call: Result<Call, Error>, deadline: Deadline) -> Result<Deletion, Failure> {
+    let reason = match deadline.run(async { call?.wait().await }).await {
+        Some(Ok(())) => return Ok(Deletion::Complete),
+        Some(Err(error)) => error.to_string(),
+        None => "timed out; the request stays in effect".to_owned(),
+    };
+    match vm.find().await? {
+        None => Ok(Deletion::Complete),
+        Some(status) if status.state == VmState::Deleting => Ok(Deletion::Continues),
+        Some(status) => Err(Failure::Vm(format!("VM {} is not deleted: {reason}", status.label()))),
     }
+}
+
+async fn report_deletion(client: &Cluster, vm: &view::Vm, children: &Children) {
+    if !children.fate().is_empty() {
+        print_error(format_args!("{} is deleted{}", vm.label(), children.fate()));
+        children.until_gone(client).await;
+    }
+    describe::remaining_volumes(client, vm).await;
+}
+
+/// All VMs are found before any is changed.
+async fn select(client: &Cluster, names: &[String], group: &Group) -> Result<Vec<view::Vm>, Failure> {
+    let names = match (names, group.is_given()) {
+        ([], false) => return Err(NO_NAME),
+        ([], true) => &group.select(client, |_| true).await?,
+        (_, false) => names,
+        (_, true) => return Err(Failure::InvalidArguments("give either names, or --all or --tag")),
+    };
+    let mut vms = Vec::new();
+    for name in names {
+        vms.push(read_one(client, kind::vms()?, name).await?);
+    }
+    Ok(vms)
 }

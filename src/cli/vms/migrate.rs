@@ -1,11 +1,11 @@
 //! `blixard migrate`: the verbs `migrate` and `migrate-cancel`, and the wait for the outcome.
 
-use blixard_client::failure::{Failure, explained};
-use blixard_client::json::Object;
-use blixard_client::output::print;
-use blixard_client::progress::Spinner;
-use blixard_client::vm::{follow, parse_name, parse_vm, stalled_volume, write};
-use blixard_ninep::client::Client;
+use blixard_client::view::{self, MigrationPhase, VmState};
+use blixard_client::{Cluster, Error, Vm};
+use blixard_command::failure::{Failure, explained};
+use blixard_command::output::{print, warn};
+use blixard_command::progress::Spinner;
+use blixard_command::text::{parse_name, parse_vm};
 use blixard_text::size;
 use clap::Args;
 use std::process::ExitCode;
@@ -38,83 +38,81 @@ pub struct Migrate {
     cancel: bool,
 }
 
-pub(super) async fn run(client: &Client, arguments: &Migrate) -> Result<ExitCode, Failure> {
+pub(super) async fn run(client: &Cluster, arguments: &Migrate) -> Result<ExitCode, Failure> {
     let (target, further) = match (&arguments.to, arguments.others.as_slice()) {
         (Some(node), further) => (Some(node), further),
         (None, node @ ([] | [_])) => (node.first(), [].as_slice()),
         (None, _) => return Err(Failure::InvalidArguments("to move several VMs, name their node with --to")),
     };
     let vms = Vec::from_iter([&arguments.vm].into_iter().chain(further));
-    Ok(for_each(&vms, async |vm| explained(client, migrate(client, vm, target.map(String::as_str), arguments)).await)
-        .await)
+    Ok(for_each(&vms, async |vm| {
+        explained(client, migrate(&client.vm(vm), target.map(String::as_str), arguments)).await
+    })
+    .await)
 }
 
-async fn migrate(client: &Client, vm: &str, target: Option<&str>, arguments: &Migrate) -> Result<(), Failure> {
+async fn migrate(vm: &Vm, target: Option<&str>, arguments: &Migrate) -> Result<(), Failure> {
     let Migrate { bandwidth, no_wait, cancel, .. } = arguments;
     if *cancel {
-        return write(client, vm, "ctl", "migrate-cancel\n").await;
+        return Ok(vm.call("migrate-cancel").await?.wait().await?);
     }
     let node = target.map(|node| format!(" node={node}")).unwrap_or_default();
     let bandwidth = bandwidth.map(|bytes| format!(" bandwidth={}", size::print(bytes))).unwrap_or_default();
-    let before = Object::of_vm(client, vm).await?;
-    write(client, vm, "ctl", &format!("migrate{node}{bandwidth}\n")).await?;
+    let source = vm.view().await?.node.unwrap_or_default();
+    let mut call = vm.call(&format!("migrate{node}{bandwidth}")).await?;
     if *no_wait {
         return Ok(());
     }
-    let status = tokio::select! {
-        status = follow(client, vm, is_over) => status?,
-        Err(failure) = show_progress(client, vm) => return Err(failure),
+    let outcome = tokio::select! {
+        outcome = call.wait() => outcome,
+        Err(failure) = show_progress(vm) => return Err(failure),
     };
-    if let Some(trouble) = status.text("disk_trouble").map(blixard_text::one_line) {
-        return Err(Failure::Vm(format!(
-            "VM {vm} has not moved yet: {trouble}; its node retries until you run 'blixard migrate {vm} --cancel'"
-        )));
-    }
-    if let Some(trouble) = stalled_volume(&status).map(blixard_text::one_line) {
-        let back = before.get("node");
-        return Err(Failure::Vm(format!(
-            "VM {vm} lacks a volume: {trouble}; 'blixard migrate {vm} {back}' moves it back"
-        )));
-    }
-    let error = match status.text("migration_error") {
-        // A VM that was on the target already keeps the error of an earlier migration.
-        _ if target == Some(status.get("node")) => "",
-        None if status.get("node") == before.get("node") => "the move was cancelled, or the VM was started",
-        error => error.unwrap_or_default(),
-    };
-    match (&*blixard_text::one_line(error), status.get("state"), status.get("node")) {
-        ("", _, node) => print(format!("{node}\n").as_bytes()),
-        (error, "running", node) => Err(Failure::Vm(format!("VM {vm} was not migrated and stays on {node}: {error}"))),
-        (error, state, _) => Err(Failure::Vm(format!("VM {vm} was not migrated and is in state '{state}': {error}"))),
+    call.warnings().iter().for_each(warn);
+    let status = vm.view().await?;
+    match outcome {
+        Ok(()) => print(format!("{}\n", status.node.unwrap_or_default()).as_bytes()),
+        Err(error) => Err(explain(vm.name(), &status, &source, error)),
     }
 }
 
-/// True once the VM and its volumes have arrived, or the move has failed or is stalled.
-fn is_over(vm: &Object) -> bool {
-    let is_moving = vm.text("migration").or(vm.text("disk_from")).or(vm.text("devices")).is_some();
-    !is_moving || vm.text("disk_trouble").or(stalled_volume(vm)).is_some()
+fn explain(vm: &str, status: &view::Vm, source: &str, error: Error) -> Failure {
+    let has_left = status.node.as_deref() != Some(source);
+    Failure::Vm(match error {
+        Error::Unknown { .. } if status.disk_trouble.is_some() => {
+            format!(
+                "VM {vm} has not moved yet: {error}; its node retries until you run 'blixard migrate {vm} --cancel'"
+            )
+        }
+        Error::Unknown { .. } if has_left && status.devices.is_some() => {
+            format!("VM {vm} lacks a volume: {error}; 'blixard migrate {vm} {source}' moves it back")
+        }
+        Error::Failed { .. } if !has_left && status.state == VmState::Running => {
+            format!("VM {vm} was not migrated and stays on {source}: {error}")
+        }
+        Error::Failed { .. } => format!("VM {vm} was not migrated and is in state '{}': {error}", status.state),
+        other => return other.into(),
+    })
 }
 
 /// Runs until it is dropped, unless there is no terminal.
-async fn show_progress(client: &Client, vm: &str) -> Result<(), Failure> {
-    let spinner = Spinner::new(&format!("{vm}: migrating"));
+async fn show_progress(vm: &Vm) -> Result<(), Failure> {
+    let spinner = Spinner::new(&format!("{}: migrating", vm.name()));
     while !spinner.is_hidden() {
-        if let Some(progress) = describe(&Object::of_vm(client, vm).await?) {
-            spinner.set_label(format!("{vm}: {progress}"));
+        if let Some(progress) = describe(&vm.view().await?) {
+            spinner.set_label(format!("{}: {progress}", vm.name()));
         }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
     }
     Ok(())
 }
 
-fn describe(status: &Object) -> Option<String> {
-    let target = status.get("migration_to");
+fn describe(status: &view::Vm) -> Option<String> {
+    let target = status.migration_to.as_deref().unwrap_or_default();
     let [sent, left] =
-        ["migration_sent", "migration_remaining"].map(|key| size::readable(status.number(key).unwrap_or(0)));
-    let slowed = status.number("migration_throttle").map(|by| format!(", guest slowed by {by}%")).unwrap_or_default();
-    match status.get("migration") {
-        "" => None,
-        "preparing" => Some(format!("preparing {target}")),
+        [status.migration_sent, status.migration_remaining].map(|bytes| size::readable(bytes.unwrap_or(0)));
+    let slowed = status.migration_throttle.map(|by| format!(", guest slowed by {by}%")).unwrap_or_default();
+    match status.migration.as_ref()? {
+        MigrationPhase::Preparing => Some(format!("preparing {target}")),
         phase => Some(format!("copying {phase} to {target}: {sent} sent, {left} left{slowed}")),
     }
 }

@@ -1,5 +1,6 @@
 //! Commands that create, start and stop VMs.
 
+mod batch;
 mod children;
 mod clone;
 mod describe;
@@ -13,13 +14,14 @@ mod migrate;
 mod power;
 mod snapshot;
 pub(super) mod temporary;
-pub(super) mod wait;
+mod wait;
 
-use blixard_client::failure::Failure;
-use blixard_client::vm::{parse_name, parse_vm, write};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::text::{parse_name, parse_vm};
 use blixard_text::{Refusal, duration};
 use clap::Subcommand;
+use power::Goal;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -78,7 +80,7 @@ pub enum VmCommand {
     Migrate(migrate::Migrate),
 }
 
-pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
+pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
         VmCommand::List(list) => list::run(client, list).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Show(show) => show.run(client, crate::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
@@ -89,20 +91,21 @@ pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, F
         VmCommand::Migrate(arguments) => migrate::run(client, arguments).await,
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
-        VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
+        VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, Goal::Stopped).await,
         VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Backup(arguments) => blixard_backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::RestoreVm(arguments) => {
             blixard_backup::restore::run(client, arguments).await.map(|()| ExitCode::SUCCESS)
         }
-        VmCommand::Pause(targets) => power::run(client, "pause", targets, wait::Goal::Paused).await,
-        VmCommand::Suspend(targets) => power::run(client, "suspend", targets, wait::Goal::Suspended).await,
+        VmCommand::Pause(targets) => power::run(client, "pause", targets, Goal::Paused).await,
+        VmCommand::Suspend(targets) => power::run(client, "suspend", targets, Goal::Suspended).await,
         VmCommand::Fork(arguments) => fork::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
-        VmCommand::Resume(targets) => power::run(client, "resume", targets, wait::Goal::Running).await,
+        VmCommand::Resume(targets) => power::run(client, "resume", targets, Goal::Running).await,
         VmCommand::Rename { vm, name } => {
-            write(client, vm, "ctl", &format!("set name={name}\n")).await.map(|()| ExitCode::SUCCESS)
+            client.vm(vm).set(&[&format!("name={name}")]).await?.wait().await?;
+            Ok(ExitCode::SUCCESS)
         }
-        VmCommand::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
+        VmCommand::Kill(targets) => power::run(client, "kill", targets, Goal::Stopped).await,
     }
 }
 

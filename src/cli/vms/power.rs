@@ -1,22 +1,28 @@
 //! `blixard start`, `stop`, `restart`, `kill`, `pause`, `suspend` and `resume`.
 
+use super::batch::Batch;
 use super::group::Group;
-use super::wait::{self, Goal};
+use super::wait::{self, Deadline};
 use super::{parse_duration, print_duration};
-use blixard_client::failure::Failure;
-use blixard_client::json::{Object, settle};
-use blixard_client::output::print;
-use blixard_client::vm::{parse_vm, volume_names, write};
-use blixard_ninep::client::Client;
+use blixard_client::view::{self, VmState};
+use blixard_client::{Call, Cluster, Error, Vm};
+use blixard_command::failure::Failure;
+use blixard_command::output::{print, print_error, warn};
+use blixard_command::text::parse_vm;
 use clap::Args;
-use std::io::{self, Write};
+use futures::StreamExt;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// The VMs of a node that is down do not stop.
-const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-const WAKE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The state to wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Running,
+    Ready,
+    Paused,
+    Suspended,
+    Stopped,
+}
 
 #[derive(Debug, Clone, Args)]
 pub struct Targets {
@@ -59,91 +65,75 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// The line for `ctl`.
+    /// The line for `call`.
     pub(super) fn line(&self) -> String {
         self.grace.map_or_else(|| "stop".to_owned(), |grace| format!("stop grace={}", print_duration(grace)))
     }
 }
 
-/// Sends the line to every VM first, so that they all work at once, then prints each one's result.
-/// One VM's failure does not affect the others.
-pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Goal) -> Result<ExitCode, Failure> {
+/// Prints each VM's result. One VM's failure does not affect the others.
+pub(super) async fn run(client: &Cluster, line: &str, targets: &Targets, goal: Goal) -> Result<ExitCode, Failure> {
     let mut exit_code = ExitCode::SUCCESS;
     let mut fail = |failure: Failure| {
-        // The exit code reports the failure even if this cannot be printed.
-        let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
+        print_error(failure);
         exit_code = ExitCode::FAILURE;
     };
-    // A group may have VMs in any state, and these verbs are for the running ones.
-    let applies = |vm: &Object| match (line, vm.get("state")) {
-        (_, "asleep") => true,
-        ("suspend", state) => state == "running",
-        ("resume", "suspended") => true,
-        ("restart" | "pause" | "resume", state) => matches!(state, "starting" | "running" | "paused"),
-        _ => true,
-    };
-    let selected = targets.group.select(client, applies).await?;
-    let mut accepted = Vec::new();
-    for vm in targets.vms.iter().chain(&selected) {
-        if matches!(line.split(' ').next(), Some("stop" | "restart" | "pause")) {
-            // One that cannot wake can still be stopped, and keeps its memory.
-            wake(client, vm).await;
-        }
-        match write(client, vm, "ctl", &format!("{line}\n")).await {
-            Ok(()) => accepted.push(vm),
-            Err(failure) => fail(failure),
+    let selected = targets.group.select(client, |vm| applies(line, &vm.state)).await?;
+    let deadline = Deadline::after(targets.timeout);
+    let mut batch = Batch::new(line);
+    for name in targets.vms.iter().chain(&selected) {
+        let vm = client.vm(name);
+        let sent = if targets.no_wait { vm.call(line).await.map(drop) } else { batch.send(vm).await };
+        if let Err(error) = sent {
+            fail(error.into());
         }
     }
-    let started = Instant::now();
-    for vm in accepted.into_iter().filter(|_| !targets.no_wait) {
-        let remaining = || targets.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
-        let reached = async {
-            if goal == Goal::Ready {
-                // A resumed guest is ready before its volumes have dropped the layers of the suspend.
-                wait::until(client, vm, Goal::Running, remaining()).await?;
-            }
-            wait::until(client, vm, goal, remaining()).await
-        };
-        match reached.await {
-            Ok(state) => print(format!("{vm} {state}\n").as_bytes())?,
+    let finish = async |vm: Vm, call: Result<Call, Error>| match call {
+        Ok(mut call) => (deadline.run(reach(&vm, &mut call, goal)).await, call.warnings().to_vec()),
+        Err(error) => (Some(Err(error)), Vec::new()),
+    };
+    let vms = batch.vms();
+    let mut results = std::pin::pin!(batch.results(&finish));
+    for vm in &vms {
+        let Some((outcome, warnings)) = wait::with_phase(vm, results.next()).await else { break };
+        warnings.iter().for_each(warn);
+        match wait::conclude(client, vm, outcome).await {
+            Ok(status) => report(vm, &status, goal)?,
             Err(failure) => fail(failure),
         }
     }
     Ok(exit_code)
 }
 
-/// Lets a sleeping VM take a verb as a running one does. Returns whether it has woken one.
-pub(super) async fn wake(client: &Client, vm: &str) -> bool {
-    let Ok(status) = Object::of_vm(client, vm).await else { return false };
-    if status.get("state") != "asleep" && status.value("falling_asleep") != true {
-        return false;
+/// A group may have VMs in any state, and some verbs are only for the running ones.
+fn applies(line: &str, state: &VmState) -> bool {
+    match (line, state) {
+        (_, VmState::Asleep) | ("resume", VmState::Suspended) => true,
+        ("suspend", state) => *state == VmState::Running,
+        ("restart" | "pause" | "resume", state) => {
+            matches!(state, VmState::Starting | VmState::Running | VmState::Paused)
+        }
+        _ => true,
     }
-    let directory = format!("vms/{vm}");
-    let resume = async {
-        settle(client, &directory).await?;
-        write(client, vm, "ctl", "resume\n").await?;
-        wait::until(client, vm, Goal::Running, None).await
-    };
-    matches!(tokio::time::timeout(WAKE_TIMEOUT, resume).await, Ok(Ok(_)))
 }
 
-/// `delete --force`. The deletion then reports any VM that has not stopped.
-pub(crate) async fn kill_for_deletion(client: &Client, vms: impl Iterator<Item = &Object>) {
-    let mut killed = Vec::new();
-    for vm in vms.filter(|vm| vm.value("spec/protect") != true) {
-        // A user with whom the VM is shared may kill it, but neither change nor delete it.
-        let is_permitted =
-            write(client, &vm.id(), "ctl", &format!("set priority={}\n", vm.value("spec/priority"))).await.is_ok();
-        // Its volumes may stay, so the guest gets a moment to flush them.
-        let has_cache =
-            volume_names(vm).next().is_some() && (vm.get("state") == "running" || wake(client, &vm.id()).await);
-        let line = if has_cache { "stop grace=10s\n" } else { "kill\n" };
-        if is_permitted && write(client, &vm.id(), "ctl", line).await.is_ok() {
-            killed.push(vm.id());
+async fn reach(vm: &Vm, call: &mut Call, goal: Goal) -> Result<view::Vm, Error> {
+    call.wait().await?;
+    if goal == Goal::Ready { vm.ready().await } else { vm.view().await }
+}
+
+/// Prints the state that the call has reached, even if another caller has changed it since.
+fn report(vm: &Vm, status: &view::Vm, goal: Goal) -> Result<(), Failure> {
+    let state = match goal {
+        Goal::Ready => {
+            wait::warn_of_cloud_init(status);
+            "ready"
         }
-    }
-    let deadline = Instant::now() + KILL_TIMEOUT;
-    for vm in killed {
-        let _ = tokio::time::timeout_at(deadline, settle(client, &format!("vms/{vm}"))).await;
-    }
+        Goal::Running => "running",
+        Goal::Paused => "paused",
+        Goal::Suspended => "suspended",
+        Goal::Stopped if matches!(status.state, VmState::Defined | VmState::Suspended) => status.state.as_str(),
+        Goal::Stopped => "stopped",
+    };
+    print(format!("{} {state}\n", vm.name()).as_bytes())
 }

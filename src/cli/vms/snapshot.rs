@@ -1,15 +1,15 @@
 //! `blixard snapshot create`, `list`, `show`, `revert` and `rm`.
 
 use super::parse_duration;
-use super::wait::{self, Goal};
+use super::wait::{self, Deadline};
 use crate::readable::print_file;
-use blixard_client::failure::Failure;
-use blixard_client::json::{Object, print_array, settle};
-use blixard_client::output::{print, warn};
-use blixard_client::progress::{Spinner, with_spinner};
-use blixard_client::vm::{disk_work, follow, parse_name, parse_vm, stalled_volume, write};
-use blixard_ninep::client::Client;
+use blixard_client::{Call, Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::{print, print_array, warn};
+use blixard_command::text::{parse_name, parse_vm};
 use clap::{Args, Subcommand};
+use serde::Deserialize;
+use serde_json::Value;
 use std::time::Duration;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -84,14 +84,14 @@ pub struct Target {
     no_wait: bool,
 }
 
-pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<(), Failure> {
+pub(super) async fn run(client: &Cluster, command: &SnapshotCommand) -> Result<(), Failure> {
     match command {
         SnapshotCommand::Create { target, name, memory, json } => {
             let name = create(client, target, name.as_deref(), *memory).await?;
             if *json { print_json(client, &target.vm, &name).await } else { print(format!("{name}\n").as_bytes()) }
         }
         SnapshotCommand::List { vm, json: false } => {
-            print_file(client, &format!("vms/{}/snapshots/list", Object::of_vm(client, vm).await?.id())).await
+            print_file(client, &format!("vms/{}/snapshots/list", client.vm(vm).view().await?.id)).await
         }
         SnapshotCommand::List { vm, json: true } => print_array(&snapshots(client, vm).await?),
         SnapshotCommand::Show { vm, name, json: false } => {
@@ -99,113 +99,59 @@ pub(super) async fn run(client: &Client, command: &SnapshotCommand) -> Result<()
         }
         SnapshotCommand::Show { vm, name, json: true } => print_json(client, vm, name).await,
         SnapshotCommand::Revert { target, name } => revert(client, target, name).await,
-        SnapshotCommand::Rm { target, name } => remove(client, target, name).await,
+        SnapshotCommand::Rm { target, name } => {
+            target.finish(client, &mut client.vm(&target.vm).remove_snapshot(name).await?).await
+        }
     }
 }
 
-async fn print_json(client: &Client, vm: &str, name: &str) -> Result<(), Failure> {
-    let found =
-        snapshots(client, vm).await?.into_iter().find(|snapshot| snapshot.get("name").is_some_and(|own| own == name));
+async fn print_json(client: &Cluster, vm: &str, name: &str) -> Result<(), Failure> {
+    let is_named = |json: &Value| view::Snapshot::deserialize(json).is_ok_and(|snapshot| snapshot.name == name);
+    let found = snapshots(client, vm).await?.into_iter().find(is_named);
     let missing = || Failure::Vm(format!("snapshot '{name}' was not found: see 'blixard snapshot list {vm}'"));
     print(format!("{}\n", found.ok_or_else(missing)?).as_bytes())
 }
 
 /// Returns its name.
-async fn create(client: &Client, target: &Target, name: Option<&str>, memory: bool) -> Result<String, Failure> {
+async fn create(client: &Cluster, target: &Target, name: Option<&str>, memory: bool) -> Result<String, Failure> {
     let verb = if memory { "snapshot memory=yes" } else { "snapshot" };
-    let line = name.map_or_else(|| format!("{verb}\n"), |name| format!("{verb} name={name}\n"));
-    let status = request(client, target, &line).await?;
-    let vm = Object::of_vm(client, &target.vm).await?;
-    let failed = status.as_ref().filter(|status| status.get("disk_job_error").starts_with("taking"));
-    match (failed, name.or_else(|| vm.snapshots().into_iter().rfind(|name| name.starts_with("snap-")))) {
-        (Some(status), _) => Err(job_failure(&target.vm, status)),
-        (None, Some(name)) => Ok(name.to_owned()),
-        (None, None) => Err(Failure::Vm(format!("the snapshot is gone; see 'blixard cat vms/{}/status'", target.vm))),
-    }
+    let name = name.map(|name| format!(" name={name}")).unwrap_or_default();
+    let mut call = client.vm(&target.vm).call(&format!("{verb}{name}")).await?;
+    target.finish(client, &mut call).await?;
+    wait::created(&mut call).await
 }
 
-async fn revert(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
-    super::power::wake(client, &target.vm).await;
-    let vm = Object::of_vm(client, &target.vm).await?;
-    let had_failed = vm.get("state") == "failed";
-    if vm.text("first_image").is_some() {
-        warn(format!("{} keeps image={}, whichever it had at the snapshot", vm.label(), vm.get("spec/image")));
+async fn revert(client: &Cluster, target: &Target, name: &str) -> Result<(), Failure> {
+    let vm = client.vm(&target.vm);
+    let status = vm.view().await?;
+    if status.first_image.is_some() {
+        warn(format!("{} keeps image={}, whichever it had at the snapshot", status.label(), status.spec.image()));
     }
-    let Some(status) = request(client, target, &format!("revert name={name}\n")).await? else { return Ok(()) };
-    if status.get("disk_job_error").starts_with("reverting") {
-        return Err(job_failure(&target.vm, &status));
-    }
-    let snapshot = Object::read_lines(client, &format!("vms/{}/snapshots/{name}/status", target.vm)).await;
-    if let Some(volumes) = snapshot.unwrap_or_default().text("other_volumes") {
+    target.finish(client, &mut vm.revert(name).await?).await?;
+    let path = format!("vms/{}/snapshots/{name}/status", status.id);
+    let volumes = client.read_fields::<view::SnapshotVolumes>(&path).await.unwrap_or_default().other_volumes.join(",");
+    if !volumes.is_empty() {
         warn(format!("these volumes keep their data, because they were attached after the snapshot: {volumes}"));
     }
-    let goal = match status.get("desired") {
-        _ if had_failed => return Ok(()),
-        "running" => Goal::Running,
-        "paused" => Goal::Paused,
-        _ => return Ok(()),
-    };
-    wait::until(client, &target.vm, goal, target.timeout).await.map(drop)
-}
-
-async fn remove(client: &Client, target: &Target, name: &str) -> Result<(), Failure> {
-    let snapshot =
-        Object::read_lines(client, &format!("vms/{}/snapshots/{name}/status", target.vm)).await.unwrap_or_default();
-    let Some(status) = request(client, target, &format!("remove-snapshot name={name}\n")).await? else { return Ok(()) };
-    if status.snapshots().contains(&name) {
-        return Err(job_failure(&target.vm, &status));
-    }
-    if let Some(trouble) = stalled_volume(&status) {
-        return Err(Failure::Vm(format!("the snapshot is removed, but its space is not free yet: {trouble}")));
-    }
-    for volume in snapshot.get("volumes").split_terminator(',') {
-        check_merged(client, volume, target.timeout).await?;
-    }
     Ok(())
 }
 
-/// A volume that has been detached since the snapshot merges its layer apart from the VM.
-async fn check_merged(client: &Client, name: &str, limit: Option<Duration>) -> Result<(), Failure> {
-    let directory = format!("volumes/{name}");
-    // A confined user cannot read volumes.
-    let Ok(mut volume) = Object::read(client, &directory).await else { return Ok(()) };
-    if volume.get("state") == "merging" {
-        let merged = with_spinner("waiting for its volumes", settle(client, &directory));
-        let timed_out = Failure::Vm(format!("timed out: see 'blixard cat {directory}/status'"));
-        tokio::time::timeout(limit.unwrap_or(Duration::MAX), merged).await.or(Err(timed_out))??;
-        volume = Object::read_if_exists(client, &directory).await?.unwrap_or_default();
-    }
-    if volume.get("error").starts_with("merging") {
-        let error = volume.message("error");
-        return Err(Failure::Vm(format!("the snapshot is removed, but volume '{name}' keeps its layer: {error}")));
-    }
-    Ok(())
-}
-
-/// Writes the line to `ctl`. Unless `--no-wait` is given, waits for the VM's disk jobs and returns its status.
-async fn request(client: &Client, target: &Target, line: &str) -> Result<Option<Object>, Failure> {
-    let vm = &target.vm;
-    write(client, vm, "ctl", line).await?;
-    if target.no_wait {
-        return Ok(None);
-    }
-    match tokio::time::timeout(target.timeout.unwrap_or(Duration::MAX), wait_for_jobs(client, vm)).await {
-        Ok(status) => status.map(Some),
-        Err(_elapsed) => {
-            Err(Failure::Vm(format!("timed out: VM {vm} is still busy; see 'blixard cat vms/{vm}/status'")))
+impl Target {
+    async fn finish(&self, client: &Cluster, call: &mut Call) -> Result<(), Failure> {
+        if self.no_wait {
+            return Ok(());
         }
+        wait::outcome(&client.vm(&self.vm), call, Deadline::after(self.timeout)).await
     }
 }
 
-async fn wait_for_jobs(client: &Client, vm: &str) -> Result<Object, Failure> {
-    let spinner = Spinner::new(vm);
-    follow(client, vm, |status| disk_work(status).map(|job| spinner.set_label(format!("{vm}: {job}"))).is_none()).await
-}
-
-fn job_failure(vm: &str, status: &Object) -> Failure {
-    Failure::Vm(format!("VM {vm}: {}", status.message("disk_job_error")))
-}
-
-async fn snapshots(client: &Client, vm: &str) -> Result<Vec<serde_json::Value>, Failure> {
-    Ok(Object::of_vm(client, vm).await?.value("snapshots").as_array().cloned().unwrap_or_default())
+/// As the node has written them, because a view would drop the keys of later releases.
+async fn snapshots(client: &Cluster, vm: &str) -> Result<Vec<Value>, Failure> {
+    #[derive(Deserialize)]
+    struct WithSnapshots {
+        #[serde(default)]
+        snapshots: Vec<Value>,
+    }
+    let found: Option<WithSnapshots> = client.find(&format!("vms/{vm}")).await?;
+    Ok(found.ok_or_else(|| Failure::no_vm(vm))?.snapshots)
 }

@@ -1,13 +1,11 @@
 //! A VM for one command. It has an `expires=` that the client renews, so it goes even if the client is killed.
 
-use super::fork;
-use super::wait::{self, Goal};
-use blixard_client::failure::{Failure, explained};
-use blixard_client::json::Object;
-use blixard_client::output::warn;
-use blixard_client::text::quote_attribute;
-use blixard_client::vm::{create, write};
-use blixard_ninep::client::Client;
+use super::wait::{self, Deadline};
+use blixard_client::internal::line;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::{Failure, explained};
+use blixard_command::output::warn;
+use blixard_command::warnings;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -25,13 +23,13 @@ pub(crate) enum Source<'a> {
 }
 
 pub(crate) struct TemporaryVm<'a> {
-    client: &'a Client,
+    client: &'a Cluster,
     pub(crate) id: String,
 }
 
 impl<'a> TemporaryVm<'a> {
     pub(crate) async fn create(
-        client: &'a Client,
+        client: &'a Cluster,
         source: Source<'_>,
         attrs: &[String],
     ) -> Result<TemporaryVm<'a>, Failure> {
@@ -48,37 +46,39 @@ impl<'a> TemporaryVm<'a> {
             Source::Fork(snapshot) => words.push(format!("fork={snapshot}")),
             Source::Image(name) => {
                 words.push(format!("image={name}"));
-                let image = Object::read_if_exists(client, &format!("images/{name}")).await?.unwrap_or_default();
-                if image.get("format") == "oci" && !has(&["cmd", "argv", "entrypoint"]) {
+                let image: view::Image = client.find(&format!("images/{name}")).await?.unwrap_or_default();
+                if image.format.as_deref() == Some("oci") && !has(&["cmd", "argv", "entrypoint"]) {
                     words.push(IDLE_COMMAND.to_owned());
                 }
             }
         }
-        let line = Vec::from_iter(words.iter().map(|word| quote_attribute(word))).join(" ") + "\n";
-        Ok(TemporaryVm { client, id: create(client, &line).await? })
+        Ok(TemporaryVm { client, id: warnings::create(client, "vms", &line("", &words)).await? })
     }
 
     pub(crate) async fn start(&self) -> Result<(), Failure> {
-        write(self.client, &self.id, "ctl", "start\n").await?;
-        wait::until(self.client, &self.id, Goal::Ready, Some(START_TIMEOUT)).await.map(drop)
+        let vm = self.client.vm(&self.id);
+        vm.start().await?;
+        wait::ready(self.client, &vm, Deadline::after(Some(START_TIMEOUT))).await.map(drop)
     }
 
     /// Deletes the VM when `work` has ended.
     pub(crate) async fn keep_during<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let vm = self.client.vm(&self.id);
         let renew = async {
             loop {
                 sleep(RENEWAL_INTERVAL).await;
-                let _repeated = write(self.client, &self.id, "ctl", &format!("set {LIFETIME}\n")).await;
+                let _repeated = vm.set(&[LIFETIME]).await;
             }
         };
         let outcome = tokio::select! {
             outcome = explained(self.client, work) => outcome,
             never = renew => never,
         };
-        if !matches!(
-            timeout(DELETE_TIMEOUT, fork::expire(self.client, &self.id, "set expires=1ms\n")).await,
-            Ok(Ok(()))
-        ) {
+        let expire = async {
+            vm.set(&["expires=1ms"]).await?;
+            vm.until_gone().await
+        };
+        if !matches!(timeout(DELETE_TIMEOUT, expire).await, Ok(Ok(()))) {
             warn(format!("VM {} could not be deleted now; it expires within two minutes", self.id));
         }
         outcome

@@ -1,158 +1,150 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
 use super::logs::last_output;
-use blixard_client::failure::{Failure, at};
-use blixard_client::json::Object;
-use blixard_client::output::warn;
-use blixard_client::progress;
-use blixard_client::vm::follow;
-use blixard_ninep::client::Client;
-use blixard_ninep::linux::open;
+use blixard_client::view::{self, CloudInit, ServiceState, VmState};
+use blixard_client::{Call, Cluster, Error, Vm};
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
+use blixard_command::progress::Spinner;
+use blixard_text::one_line;
+use std::io::{self, IsTerminal};
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// The time for one request, so that a VM that has reached its goal is not reported as timed out.
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
-const STEADY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The state to wait for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
-    Running,
-    Ready,
-    Paused,
-    Suspended,
-    Stopped,
-}
+/// The `--timeout` of a command, which all of its waits share.
+#[derive(Clone, Copy)]
+pub(super) struct Deadline(Option<Instant>);
 
-impl Goal {
-    fn file(self) -> &'static str {
-        if self == Goal::Ready { "ready" } else { "wait" }
+impl Deadline {
+    pub(super) const NEVER: Deadline = Deadline(None);
+
+    pub(super) fn after(limit: Option<Duration>) -> Deadline {
+        Deadline(limit.and_then(|limit| Instant::now().checked_add(limit)))
     }
 
-    fn is_reached_by(self, state: &str) -> bool {
-        matches!(
-            (self, state),
-            (Goal::Running, "running")
-                | (Goal::Ready, "ready")
-                | (Goal::Paused, "paused")
-                | (Goal::Suspended | Goal::Stopped, "suspended")
-        ) || self == Goal::Stopped && matches!(state, "stopped" | "defined")
+    /// None if the time has run out.
+    pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> Option<T> {
+        let Some(end) = self.0 else { return Some(work.await) };
+        timeout(end.saturating_duration_since(Instant::now()).max(TIMEOUT_MIN), work).await.ok()
     }
 }
 
-/// Waits until the VM has reached the goal, and returns its state. A guest whose cloud-init failed is a failure.
-pub(super) async fn until(client: &Client, vm: &str, goal: Goal, limit: Option<Duration>) -> Result<String, Failure> {
-    let path = format!("vms/{vm}/{}", goal.file());
-    let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-    let limit = limit.unwrap_or(Duration::MAX).max(TIMEOUT_MIN);
-    let answer = tokio::select! {
-        answer = tokio::time::timeout(limit, file.read(0)) => answer,
-        Some(status) = follow_until_failed(client, vm) => return Err(failure(client, &status).await),
+/// Waits for the outcome of a VM's call, and prints its warnings.
+pub(super) async fn outcome(vm: &Vm, call: &mut Call, deadline: Deadline) -> Result<(), Failure> {
+    let outcome = with_phase(vm, deadline.run(call.wait())).await;
+    call.warnings().iter().for_each(warn);
+    let name = vm.name();
+    let timed_out = || Failure::Vm(format!("timed out: VM {name} is still busy; see 'blixard cat vms/{name}/status'"));
+    Ok(outcome.ok_or_else(timed_out)??)
+}
+
+/// The name or number of the one object that the call creates.
+pub(super) async fn created(call: &mut Call) -> Result<String, Failure> {
+    if let Some(name) = call.created().await?.pop() {
+        return Ok(name);
+    }
+    call.wait().await?;
+    Err(Failure::Vm("the new object is gone already; see the VM's events".to_owned()))
+}
+
+/// Waits until the guest is ready. A guest whose cloud-init failed is a failure.
+pub(super) async fn ready(client: &Cluster, vm: &Vm, deadline: Deadline) -> Result<view::Vm, Failure> {
+    let status = conclude(client, vm, with_phase(vm, deadline.run(vm.ready())).await).await?;
+    warn_of_cloud_init(&status);
+    Ok(status)
+}
+
+pub(super) fn warn_of_cloud_init(status: &view::Vm) {
+    if let Some(warnings) = &status.cloud_init_warnings {
+        warn(format!("cloud-init in VM {}: {warnings}", status.label()));
+    }
+}
+
+/// Explains the failure of a wait for a state. None stands for a timeout.
+pub(super) async fn conclude<T>(client: &Cluster, vm: &Vm, outcome: Option<Result<T, Error>>) -> Result<T, Failure> {
+    let status = match outcome {
+        None => return Err(Failure::Vm(format!("timed out: {}", explain(&vm.view().await?)))),
+        Some(Err(Error::NotReady(status))) => *status,
+        Some(Err(error @ (Error::Failed { .. } | Error::Unknown { .. }))) => match vm.view().await {
+            Ok(status) if status.state == VmState::Failed => status,
+            Ok(status) => return Err(Failure::Vm(format!("VM {} is {}: {error}", vm.name(), status.state))),
+            Err(_) => return Err(error.into()),
+        },
+        Some(other) => return Ok(other?),
     };
-    let Ok(line) = answer else {
-        return Err(Failure::Vm(format!("timed out: {}", explain(&Object::of_vm(client, vm).await?))));
-    };
-    let state = String::from_utf8_lossy(&line.map_err(at(&path))?).trim().to_owned();
-    if state == "deleted" {
-        return Err(Failure::Vm(format!("VM {vm} was deleted")));
+    warn_of_cloud_init(&status);
+    let mut message = explain(&status);
+    if status.container && status.error.is_some() {
+        message.extend(last_output(client, status.id).await);
     }
-    let status = Object::of_vm(client, vm).await?;
-    if state == "stopped" && status.get("error").starts_with("killed ") {
-        warn(format!("VM {vm} was {}", status.get("error")));
-    }
-    if goal == Goal::Ready && !status.get("cloud_init_warnings").is_empty() {
-        warn(format!("cloud-init in VM {}: {}", status.label(), status.get("cloud_init_warnings")));
-    }
-    if goal == Goal::Suspended && state != "suspended" && status.text("disk_job_error").is_some() {
-        return Err(Failure::Vm(format!("VM {vm} is {state}: {}", status.message("disk_job_error"))));
-    }
-    if state == "ready" && status.value("container") == true {
-        until_steady(client, vm).await?;
-    }
-    let cloud_init_failed = goal == Goal::Ready && status.get("cloud_init") == "error";
-    if goal.is_reached_by(&state) && !cloud_init_failed { Ok(state) } else { Err(failure(client, &status).await) }
-}
-
-/// Waits until a container's entry point has outlasted its first moments, or has ended.
-async fn until_steady(client: &Client, vm: &str) -> Result<(), Failure> {
-    let is_decided = |vm: &Object| {
-        vm.get("state") != "running" || !matches!(vm.get("service"), "starting" | "restarting" | "failed")
-    };
-    // The guest was ready, so only a failure that is known counts.
-    let Ok(status) = tokio::time::timeout(STEADY_TIMEOUT, follow(client, vm, is_decided)).await else { return Ok(()) };
-    let status = status?;
-    if status.get("state") != "running" && status.number("failures") > Some(0) {
-        return Err(failure(client, &status).await);
-    }
-    Ok(())
-}
-
-async fn failure(client: &Client, status: &Object) -> Failure {
-    let mut message = explain(status);
-    if status.get("error").contains("the entry point ") {
-        message.extend(last_output(client, status).await);
-    }
-    Failure::Vm(message)
+    Err(Failure::Vm(message))
 }
 
 /// Describes the VM's state and names the command to run next.
-fn explain(status: &Object) -> String {
+fn explain(status: &view::Vm) -> String {
     let vm = status.label();
-    let guest_log = format!("see 'blixard exec {vm} -- tail /var/log/cloud-init-output.log'");
-    match (
-        status.get("state"),
-        status.value("guest_ready") == true,
-        status.get("cloud_init"),
-        &*status.message("error"),
-    ) {
-        ("running", true, "error", _) => {
-            format!("VM {vm} is running, but cloud-init failed: {}; {guest_log}", status.message("cloud_init_errors"))
-        }
-        ("running", true, ..) if status.text("service").is_some() => {
-            format!("VM {vm} is running, but its service is {}; see 'blixard logs {vm}'", status.get("service"))
-        }
-        ("running", true, ..) => format!("VM {vm} is running, but cloud-init has not finished; {guest_log}"),
-        ("running", _, _, "") => format!(
+    match (&status.state, status.error.as_deref().map(one_line)) {
+        (VmState::Running, _) if status.guest_ready => format!("VM {vm} is running, but {}", explain_guest(status)),
+        (VmState::Running, None) => format!(
             "VM {vm} is running, but its guest agent has not answered; see 'blixard cat vms/{vm}/log' and \
              'blixard cat nodes/{}/status'; use --no-wait for a guest without cloud-init",
-            status.get("node")
+            status.node.as_deref().unwrap_or_default()
         ),
-        ("waiting", ..) => format!("VM {vm} is waiting for capacity; see 'blixard cat vms/{vm}/why'"),
-        ("failed", _, _, error) if !status.get("retry").is_empty() => format!(
+        (VmState::Waiting, _) => format!("VM {vm} is waiting for capacity; see 'blixard cat vms/{vm}/why'"),
+        (VmState::Failed, Some(error)) if status.retry.is_some() => format!(
             "VM {vm} failed: {error}; see 'blixard cat vms/{vm}/log'; it is retried until you run 'blixard stop {vm}'"
         ),
-        (state, _, _, "") => format!("VM {vm} is {state}; see 'blixard cat vms/{vm}/status vms/{vm}/log'"),
-        (state, _, _, error) => format!("VM {vm} is in state '{state}': {error}; see 'blixard cat vms/{vm}/log'"),
+        (state, None) => format!("VM {vm} is {state}; see 'blixard cat vms/{vm}/status vms/{vm}/log'"),
+        (state, Some(error)) => format!("VM {vm} is in state '{state}': {error}; see 'blixard cat vms/{vm}/log'"),
     }
 }
 
-/// Follows the VM's events and shows its phase on a terminal. Returns its status when it has failed: `wait` and
-/// `ready` would block through minutes of automatic retries.
-async fn follow_until_failed(client: &Client, vm: &str) -> Option<Object> {
-    let events = client.open(&format!("vms/{vm}/events"), open::READ_ONLY).await.ok()?;
-    let mut shown: Option<(String, progress::Spinner)> = None;
-    while !events.read(0).await.ok()?.is_empty() {
-        let status = Object::of_vm(client, vm).await.ok()?;
-        if status.get("state") == "failed" {
-            return Some(status);
-        }
-        let phase = phase(&status);
-        if shown.as_ref().is_none_or(|(before, _)| *before != phase) {
+fn explain_guest(status: &view::Vm) -> String {
+    let vm = status.label();
+    let guest_log = format!("see 'blixard exec {vm} -- tail /var/log/cloud-init-output.log'");
+    if status.cloud_init == Some(CloudInit::Error) {
+        let errors = one_line(status.cloud_init_errors.as_deref().unwrap_or_default());
+        return format!("cloud-init failed: {errors}; {guest_log}");
+    }
+    match &status.service {
+        Some(service) => format!("its service is {service}; see 'blixard logs {vm}'"),
+        None => format!("cloud-init has not finished; {guest_log}"),
+    }
+}
+
+/// Shows on a terminal what the VM is doing during `work`.
+pub(super) async fn with_phase<T>(vm: &Vm, work: impl Future<Output = T>) -> T {
+    let mut shown: Option<(String, Spinner)> = None;
+    let show = vm.until(|status| {
+        let label = format!("{}: {}", status.label(), phase(status));
+        if shown.as_ref().is_none_or(|(before, _)| *before != label) {
             drop(shown.take());
-            shown = Some((phase.clone(), progress::Spinner::new(&phase)));
+            shown = Some((label.clone(), Spinner::new(&label)));
         }
+        false
+    });
+    tokio::pin!(work);
+    tokio::select! {
+        biased;
+        done = &mut work => done,
+        _gone = show, if io::stderr().is_terminal() => work.await,
     }
-    None
 }
 
-fn phase(status: &Object) -> String {
-    let phase = match (status.get("state"), status.value("guest_ready") == true) {
-        ("running", true) if status.get("cloud_init") == "running" => "waiting for cloud-init",
-        ("running", true) if status.get("service") == "preparing" => "preparing its image and volumes",
-        ("running", _) => "booting",
-        (state, _) => state,
-    };
-    format!("{}: {phase}", status.label())
+fn phase(status: &view::Vm) -> &str {
+    if let Some(job) = &status.disk_job {
+        return job;
+    }
+    match &status.state {
+        VmState::Running if !status.guest_ready => "booting",
+        VmState::Running if status.cloud_init == Some(CloudInit::Running) => "waiting for cloud-init",
+        VmState::Running if status.service == Some(ServiceState::Preparing) => "preparing its image and volumes",
+        _ if status.devices.is_some() => "waiting for its devices",
+        state => state.as_str(),
+    }
 }
 
 #[cfg(test)]
@@ -170,7 +162,8 @@ mod tests {
             (r#""state":"waiting""#, "vms/web/why"),
             (r#""state":"stopping","name":null"#, "VM 7 is stopping"),
         ] {
-            let message = explain(&serde_json::from_str(&format!(r#"{{"id":7,"name":"web",{fields}}}"#)).unwrap());
+            let json = serde_json::from_str(&format!(r#"{{"id":7,"name":"web",{fields}}}"#)).unwrap();
+            let message = explain(&serde_json::from_value(json).unwrap());
             assert!(message.contains(expected), "{message}");
         }
     }

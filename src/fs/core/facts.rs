@@ -10,18 +10,13 @@ pub struct KindFacts {
     pub(crate) attributes: Option<fn() -> Vec<AttributeDoc>>,
     /// The keys of `json` that are no attributes and have fixed values. A key may have several rows.
     pub keywords: &'static [(&'static str, &'static [&'static str])],
-    /// The verbs that can fail after their write, each with the key of `json` that then has the error. `create` stands
-    /// for a write to `new`.
-    pub outcomes: &'static [(&'static str, &'static str)],
     /// What is lost for good when one is deleted.
     pub loss: Option<&'static str>,
-    /// The keys by which the `json` of a VM or volume names one as the place of its disk.
-    pub holds_disks_as: &'static [&'static str],
 }
 
 impl KindFacts {
     pub(crate) const fn of(noun: &'static str) -> KindFacts {
-        KindFacts { noun, attributes: None, keywords: &[], outcomes: &[], loss: None, holds_disks_as: &[] }
+        KindFacts { noun, attributes: None, keywords: &[], loss: None }
     }
 }
 

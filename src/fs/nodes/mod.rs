@@ -165,7 +165,6 @@ pub(super) static KIND: KindTable = KindTable {
             ("role", NodeRole::WORDS),
             ("schedule", NodeScheduleState::WORDS),
         ],
-        holds_disks_as: &["node", "disk_from"],
         ..KindFacts::of("node")
     },
     parent: None,

@@ -119,7 +119,6 @@ pub(super) static KIND: KindTable = KindTable {
     facts: KindFacts {
         attributes: Some(|| PlanSpec::ATTRIBUTES.docs()),
         keywords: &[("state", &["ok", "failed", "waiting", "running", "verifying", "overdue"])],
-        outcomes: &[("create", "error"), ("run", "error"), ("verify", "verify_error")],
         ..KindFacts::of("plan")
     },
     parent: None,

@@ -77,8 +77,6 @@ pub(super) static KIND: KindTable = KindTable {
     facts: KindFacts {
         attributes: Some(|| CephSpec::ATTRIBUTES.docs()),
         keywords: &[("health", HealthState::WORDS)],
-        outcomes: &[("create", "error")],
-        holds_disks_as: &["storage_name"],
         ..KindFacts::of("storage")
     },
     parent: None,

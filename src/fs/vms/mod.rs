@@ -289,15 +289,6 @@ pub(super) static KIND: KindTable = KindTable {
             ("disk_missing", &["yes", "no"]),
             ("container", &["yes", "no"]),
         ],
-        outcomes: &[
-            ("attach", "device_error"),
-            ("detach", "device_error"),
-            ("add-nic", "device_error"),
-            ("remove-nic", "device_error"),
-            ("eject", "device_error"),
-            ("insert", "device_error"),
-            ("move", "disk_job_error"),
-        ],
         ..KindFacts::of("vm")
     },
     parent: None,

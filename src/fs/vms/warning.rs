@@ -1,33 +1,17 @@
 //! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
 
 use crate::core::table::RequestContext;
+use blixard_api::call::WARNED_ATTRIBUTES;
 use blixard_engine_state::network::{EgressRule, Protocol};
 use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm, VmId};
 use blixard_text::attrs::AttrLine;
 use std::collections::BTreeSet;
 
-/// The attributes that can cause one.
-const CAUSES: &[&str] = &[
-    "image",
-    "mount",
-    "after",
-    "anti-affinity",
-    "node",
-    "arch",
-    "labels",
-    "publish",
-    "users",
-    "http",
-    "public",
-    "host",
-    "idle",
-];
-
 /// The VM's warning, if one of these verbs may have caused it.
 pub(super) fn after_verbs(request: &RequestContext<'_>, lines: &[AttrLine]) -> Option<String> {
     let sets = lines.iter().filter(|line| line.attrs.first().is_some_and(|verb| verb.key == "set"));
     let mut given = sets.flat_map(|line| &line.attrs).filter(|attr| attr.value.as_deref() != Some(""));
-    if !given.any(|attr| CAUSES.contains(&attr.key.as_str())) {
+    if !given.any(|attr| WARNED_ATTRIBUTES.contains(&attr.key.as_str())) {
         return None;
     }
     of(request.state, request.state.vms.get(VmId(request.object))?)

@@ -110,7 +110,6 @@ pub(super) static KIND: KindTable = KindTable {
     facts: KindFacts {
         attributes: Some(|| attribute_docs().into()),
         keywords: &[("state", VolumeState::WORDS)],
-        outcomes: &[("create", "error")],
         loss: Some("all its data"),
         ..KindFacts::of("volume")
     },

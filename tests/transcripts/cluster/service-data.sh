@@ -13,7 +13,7 @@ $ blixard export >$SCRATCH/spec; blixard diff $SCRATCH/spec; sed -i s/image=one/
 vm db leaves its changes outside volumes behind; image=one returns to them
 vm db needs a restart for image=two
 $ blixard set db image=two; again db; show db; guest db 'echo new >/change'; blixard migrate db >/dev/null; show db
-blixard: db needs a restart for image=two
+blixard: warning: db needs a restart for image=two
 2 row sesame-4711 1
 2 row new sesame-4711 1
 $ blixard snapshot create db warm --memory >/dev/null; blixard fork db/warm name=twin >/dev/null 2>&1; show twin

@@ -35,9 +35,9 @@ $ try() { blixard set db image=one && blixard set db image=empty; }; try 2>/dev/
 blixard: ...its data in /data would stay behind...force=yes...
 [exit 1]
 $ blixard volume create data size=8M; blixard set db mount=data:/data; again db; blixard set db image=large; again db
-blixard: db needs a restart for mount=data:/data
+blixard: warning: db needs a restart for mount=data:/data
 blixard: warning: its disk may be too small...
-blixard: db needs a restart for image=large
+blixard: warning: db needs a restart for image=large
 blixard: ...cannot switch to the VM's image: the disk is full; raise disk=...
 [exit 1]
 $ blixard set db disk=200M; blixard start db --ready; guest db 'cat /data/row; wc -c </large'

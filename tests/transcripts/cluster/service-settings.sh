@@ -12,7 +12,7 @@ $ logged web '^got'; blixard logs web --tail 1 | tr -d '\r'; blixard exec -nu ap
 got image 1 two words 11 app /new 1048576
 1 sesame-4711 sesame-4711 app /home/app /new
 $ blixard set web env=A=private; as ann cat vms/web/{spec,status,json} vms/json | grep -E 'A=private|"private"|two words'
-blixard: web needs a restart for env=(hidden)
+blixard: warning: web needs a restart for env=(hidden)
 [exit 1]
 $ guest web sync; grep -rlaD skip sesame-4711 $SCRATCH/alpha/data /proc/$(value vms/web pid)/cmdline
 [exit 1]
@@ -33,7 +33,7 @@ blixard: ...'web' would wait for itself
 [exit 1]
 $ guest web 'touch /tmp/app-1'; guest plain 'echo $A $WORD $(cat $FILE)'; blixard set plain owner=ann; guest plain 'echo $A $WORD'
 1 sesame-4711 sesame-4711
-blixard: plain needs a restart for secret=
+blixard: warning: plain needs a restart for secret=
 1
 $ blixard set plain protect=yes 2>/dev/null; blixard delete --force plain web; value vms/plain state; ls vms/web/status
 blixard: ...protected...

@@ -3,7 +3,7 @@ $ launch dev disk=8M; start_counter dev; restart() { lab await; lab kill alpha; 
 
 # The disk fills up, and the daemon dies during a save and during a load.
 $ mount -o remount,size=1040m ${dir%/*}; blixard suspend dev; count dev; ls $dir | grep layer; mount -o remount,size=2g ${dir%/*}
-blixard: VM dev is running: suspending failed: no space left...
+blixard: VM dev is running: ...suspending failed: no space left...
 1
 [exit 1 1 0]
 $ lab hold alpha memory-saved; echo suspend >vms/dev/ctl; restart; value vms/dev disk-job-error; count dev

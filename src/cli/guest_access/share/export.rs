@@ -1,6 +1,6 @@
 //! What a guest gets of this machine: a directory, less what the options withhold.
 
-use blixard_client::failure::Failure;
+use blixard_command::failure::Failure;
 use blixard_share::protocol::MountSpec;
 use blixard_share::server::{Options, Pattern, PatternError, Server};
 use clap::Args;

@@ -6,8 +6,8 @@
 use super::export::Export;
 use super::mount::Mount;
 use crate::guest_access::catch_all_signals;
-use blixard_client::failure::{Failure, explained};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::{Failure, explained};
 use blixard_share::protocol::Version;
 use futures::FutureExt;
 use futures::future::select_all;
@@ -82,7 +82,7 @@ pub(crate) fn close_inherited_descriptors() {
     }
 }
 
-pub(crate) async fn run(connect: impl Future<Output = Result<Client, Failure>>) -> io::Result<()> {
+pub(crate) async fn run(connect: impl Future<Output = Result<Cluster, Failure>>) -> io::Result<()> {
     rustix::process::setsid()?;
     // A signal to all of a user's processes ends the members, which need their directory until then.
     let _ignored = catch_all_signals();
@@ -107,7 +107,7 @@ pub(crate) async fn run(connect: impl Future<Output = Result<Client, Failure>>) 
 }
 
 impl Holder {
-    async fn hold(&mut self, client: &Client, order: &Order) -> Result<(), Failure> {
+    async fn hold(&mut self, client: &Cluster, order: &Order) -> Result<(), Failure> {
         for export in &order.exports {
             self.mounts.push(Mount::start(client, &order.vm, export, self.mounts.first()).await?);
         }

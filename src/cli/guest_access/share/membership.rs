@@ -2,10 +2,9 @@
 
 use super::export::Export;
 use super::holder::{Answer, Connection, Order};
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::warn;
-use blixard_ninep::client::Client;
+use blixard_client::{Cluster, view};
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use blixard_share::protocol::Version;
 use sha2::{Digest, Sha256};
 use std::io;
@@ -31,17 +30,17 @@ pub(crate) struct Membership {
 impl Membership {
     /// `program` is the command line of this program for the same cluster.
     pub(crate) async fn join(
-        client: &Client,
+        client: &Cluster,
         program: &[String],
-        vm: &Object,
+        vm: &view::Vm,
         exports: &[Export],
     ) -> Result<Membership, Failure> {
-        let me = Object::read_lines(client, "me").await?;
-        let address = address(me.get("user"), vm, exports).map_err(Failure::Runtime)?;
-        let mut order = Order { vm: vm.id(), exports: exports.to_vec(), address: Some(address) };
+        let me = client.me().await?;
+        let address = address(&me.user, vm, exports).map_err(Failure::Runtime)?;
+        let mut order = Order { vm: vm.id.to_string(), exports: exports.to_vec(), address: Some(address) };
         for attempt in 0..=JOIN_ATTEMPTS {
             // A running holder would wait for a paused guest, where a new one gets the node's refusal.
-            if attempt == JOIN_ATTEMPTS || vm.get("state") == "paused" {
+            if attempt == JOIN_ATTEMPTS || vm.state == view::VmState::Paused {
                 order.address = None;
             }
             let not_started = |error| Failure::GuestAccess(format!("cannot start the process for the share: {error}"));
@@ -74,13 +73,13 @@ impl Membership {
 }
 
 /// The name of an abstract socket, which goes with its process.
-fn address(user: &str, vm: &Object, exports: &[Export]) -> io::Result<String> {
+fn address(user: &str, vm: &view::Vm, exports: &[Export]) -> io::Result<String> {
     let mut inodes = Vec::new();
     for export in exports {
         inodes.push(export.inode()?);
     }
     // The time of its creation tells a VM from one with the same number in another cluster.
-    let key = (rustix::process::geteuid().as_raw(), user, vm.id(), vm.get("created"), exports, inodes);
+    let key = (rustix::process::geteuid().as_raw(), user, vm.id.to_string(), &vm.created, exports, inodes);
     Ok(format!("\0blixard-share-1-{}", blixard_text::hex(Sha256::digest(serde_json::to_vec(&key)?))))
 }
 

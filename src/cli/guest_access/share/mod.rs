@@ -8,10 +8,9 @@ mod mount;
 mod remount;
 
 use super::catch_all_signals;
-use blixard_client::failure::Failure;
-use blixard_client::json::Object;
-use blixard_client::output::{confirm, print_ready, warn};
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_command::failure::Failure;
+use blixard_command::output::{confirm, print_ready, warn};
 use blixard_share::protocol::{MountSpec, Version};
 use blixard_share::server::Neighbours;
 use clap::Args;
@@ -62,9 +61,9 @@ fn confirm_second_path(export: &Export, vm: &str) -> Result<(), Failure> {
 impl Share {
     pub(crate) async fn run(
         &self,
-        client: &Client,
+        client: &Cluster,
         identities: &[PathBuf],
-        connect: impl AsyncFn() -> Result<Client, Failure>,
+        connect: impl AsyncFn() -> Result<Cluster, Failure>,
     ) -> Result<(), Failure> {
         let (name, path) = &self.destination;
         let dir = export::resolve(&self.dir)?;
@@ -74,7 +73,7 @@ impl Share {
         let export = self.options.export(&dir, &dir, spec, identities)?;
         git::warn_of_deletions(&dir, std::slice::from_ref(&export))?;
         // Its name may pass to another VM.
-        let vm = Object::of_vm(client, name).await?.id();
+        let vm = client.vm(name).view().await?.id.to_string();
         confirm_second_path(&export, &vm)?;
         let mut mount = Mount::start(client, &vm, &export, None).await?;
         let mut _connection;

@@ -1,10 +1,10 @@
 //! One directory that is mounted in a guest: its session, and the server on this machine.
 
 use super::export::Export;
-use crate::guest_access::session::Session;
-use crate::guest_access::{code_of, dial};
-use blixard_client::failure::Failure;
-use blixard_ninep::client::Client;
+use crate::guest_access::dial;
+use blixard_client::Cluster;
+use blixard_client::internal::Session;
+use blixard_command::failure::Failure;
 use blixard_share::protocol::Version;
 use blixard_share::server::{CatchUp, Event, Neighbours};
 use blixard_text::Code;
@@ -45,7 +45,7 @@ pub(super) struct Mount {
 impl Mount {
     /// With `within`, it is mounted in that share's namespace.
     pub(super) async fn start(
-        client: &Client,
+        client: &Cluster,
         vm: &str,
         export: &Export,
         within: Option<&Mount>,
@@ -125,7 +125,7 @@ impl Mount {
 }
 
 async fn dial(
-    client: &Client,
+    client: &Cluster,
     vm: &str,
     export: &Export,
     within: Option<&Mount>,
@@ -133,7 +133,7 @@ async fn dial(
     let namespace = within.map(|first| format!(" within={}", first.session)).unwrap_or_default();
     match Session::dial(client, vm, &format!("share=2{namespace}")).await {
         // An older node does not know the value, and a newer one refuses it for an older agent.
-        Err(Failure::At { error, .. }) if matches!(code_of(&error), Some(Code::Invalid | Code::Unsupported)) => {}
+        Err(error) if matches!(error.code(), Some(Code::Invalid | Code::Unsupported)) => {}
         dialled => return Ok((dialled?, Version::Two)),
     }
     if within.is_some() || export.mount.local.iter().any(|path| path.is_absolute()) {

@@ -3,12 +3,11 @@
 use super::export::Export;
 use super::mount::Mount;
 use crate::guest_access::code_of;
-use crate::guest_access::session::Session;
-use blixard_client::failure::{Failure, explained};
-use blixard_client::json::Object;
-use blixard_client::output::warn;
-use blixard_client::vm::follow;
-use blixard_ninep::client::Client;
+use blixard_client::Cluster;
+use blixard_client::internal::Session;
+use blixard_client::view::VmState;
+use blixard_command::failure::{Failure, explained};
+use blixard_command::output::warn;
 use blixard_text::Code;
 use blixard_util::backoff::Backoff;
 use std::time::Duration;
@@ -19,10 +18,10 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Also returns the mount's connection. Fails only if a later attempt could not succeed either.
 pub(super) async fn remount(
-    connect: impl AsyncFn() -> Result<Client, Failure>,
+    connect: impl AsyncFn() -> Result<Cluster, Failure>,
     vm: &str,
     export: &Export,
-) -> Result<(Mount, Client), Failure> {
+) -> Result<(Mount, Cluster), Failure> {
     let mut backoff = REMOUNT_BACKOFF;
     let mut last_reason = String::new();
     loop {
@@ -47,11 +46,11 @@ pub(super) async fn remount(
 }
 
 /// None if the VM is gone.
-async fn mount_when_ready(client: &Client, vm: &str, export: &Export) -> Result<Option<Mount>, Failure> {
-    if Object::read_if_exists(client, &format!("vms/{vm}")).await?.is_none() {
+async fn mount_when_ready(client: &Cluster, vm: &str, export: &Export) -> Result<Option<Mount>, Failure> {
+    if client.vm(vm).find().await?.is_none() {
         return Ok(None);
     }
-    follow(client, vm, |status| status.get("state") == "running" && status.value("guest_ready") == true).await?;
+    client.vm(vm).until(|status| status.state == VmState::Running && status.guest_ready).await?;
     let covers_files = !export.mount.is_read_only && has_files(client, vm, export).await.unwrap_or(false);
     let mount = Mount::start(client, vm, export, None).await?;
     if covers_files {
@@ -65,7 +64,7 @@ async fn mount_when_ready(client: &Client, vm: &str, export: &Export) -> Result<
 }
 
 /// After a reboot the mount point takes no new files, but those that the guest had there are writable.
-async fn has_files(client: &Client, vm: &str, export: &Export) -> Result<bool, Failure> {
+async fn has_files(client: &Cluster, vm: &str, export: &Export) -> Result<bool, Failure> {
     let path = export.mount.path.to_string_lossy();
     let session = Session::start_script(client, vm, r#"ls -A "$1" 2>/dev/null | head -n 1"#, &[&path]).await?;
     match timeout(LISTING_TIMEOUT, session.out.read()).await {

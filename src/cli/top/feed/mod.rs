@@ -26,7 +26,7 @@ const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
 pub struct Feed {
     cluster: watch::Sender<Cluster>,
     focus: watch::Sender<Focus>,
-    client: RefCell<Weak<Client>>,
+    client: RefCell<Weak<blixard_client::Cluster>>,
 }
 
 impl Feed {
@@ -45,14 +45,14 @@ impl Feed {
     }
 
     /// The connection, while the node answers. A request to a silent node could take effect much later.
-    pub fn client(&self) -> Option<Rc<Client>> {
+    pub fn client(&self) -> Option<Rc<blixard_client::Cluster>> {
         self.client.borrow().upgrade().filter(|_| self.cluster.borrow().link == Link::Up)
     }
 
     pub async fn run(&self, mut client: Client, nodes: &NodeList, options: &ClientOptions) -> Infallible {
         let report = |reason: String| self.cluster.send_modify(|cluster| cluster.link = Link::Lost(reason));
         loop {
-            let Err(error) = self.follow(Rc::new(client)).await;
+            let Err(error) = self.follow(Rc::new(client.into())).await;
             report(error.to_string());
             let mut backoff = Backoff::new(RECONNECT_DELAY, RECONNECT_DELAY_MAX);
             client = loop {
@@ -66,9 +66,9 @@ impl Feed {
     }
 
     /// Runs until the connection fails.
-    async fn follow(&self, client: Rc<Client>) -> Result<Infallible, ClientError> {
+    async fn follow(&self, client: Rc<blixard_client::Cluster>) -> Result<Infallible, ClientError> {
         self.client.replace(Rc::downgrade(&client));
-        let session = &Session::start(&client, &self.cluster, &self.focus).await?;
+        let session = &Session::start(client.ninep(), &self.cluster, &self.focus).await?;
         tokio::select! {
             failed = liveness::probe(session) => failed,
             failed = events::follow(session) => failed,

@@ -3,8 +3,8 @@
 use super::index::visit_tracked_files;
 use super::repository::{Repository, worktree_entry};
 use crate::guest_access::share::export::Export;
-use blixard_client::failure::Failure;
-use blixard_client::output::warn;
+use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use blixard_share::server::Server;
 use std::fmt;
 use std::path::{Path, PathBuf};

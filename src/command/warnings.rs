@@ -1,30 +1,21 @@
 //! Warnings about a write that the tree has accepted, such as a constraint that only a future node could meet.
 
-use crate::json::{self, Object};
+use crate::failure::Failure;
 use crate::output::{print_error, warn};
-use blixard_ninep::client::Client;
+use blixard_client::internal::WARNED_ATTRIBUTES;
+use blixard_client::{Cluster, view};
 use blixard_text::attrs;
 use std::collections::BTreeSet;
 
-/// The attributes that can cause a `warning` in a VM's status.
-const VM_ATTRIBUTES: [&str; 13] = [
-    "image",
-    "mount",
-    "after",
-    "anti-affinity",
-    "node",
-    "arch",
-    "labels",
-    "publish",
-    "users",
-    "http",
-    "public",
-    "host",
-    "idle",
-];
+/// Like [`Cluster::create`], and prints the warnings.
+pub async fn create(client: &Cluster, kind: &str, text: &str) -> Result<String, Failure> {
+    let numbers = client.create(kind, text).await?;
+    after_new(client, kind, text, numbers.as_bytes()).await;
+    Ok(numbers)
+}
 
 /// `numbers` is the reply of `KIND/new` to `text`.
-pub async fn after_new(client: &Client, kind: &str, text: &str, numbers: &[u8]) {
+pub async fn after_new(client: &Cluster, kind: &str, text: &str, numbers: &[u8]) {
     match kind.trim_matches('/') {
         "vms" => of_vms(client, text.as_bytes(), String::from_utf8_lossy(numbers).split_whitespace()).await,
         "images" => of_images(text.as_bytes()),
@@ -33,7 +24,7 @@ pub async fn after_new(client: &Client, kind: &str, text: &str, numbers: &[u8]) 
     }
 }
 
-pub async fn after_write(client: &Client, path: &str, text: &[u8]) {
+pub async fn after_write(client: &Cluster, path: &str, text: &[u8]) {
     match *path.trim_start_matches('/').split('/').collect::<Vec<_>>() {
         ["vms", "new"] => of_constraints(client, text, "labels").await,
         ["images", "new"] => of_images(text),
@@ -46,29 +37,29 @@ pub async fn after_write(client: &Client, path: &str, text: &[u8]) {
     }
 }
 
-async fn of_vms(client: &Client, text: &[u8], vms: impl IntoIterator<Item = &str>) {
-    if VM_ATTRIBUTES.iter().all(|key| values(text, key).is_empty()) {
+async fn of_vms(client: &Cluster, text: &[u8], vms: impl IntoIterator<Item = &str>) {
+    if WARNED_ATTRIBUTES.iter().all(|key| values(text, key).is_empty()) {
         return;
     }
     let mut warnings = BTreeSet::new();
     for vm in vms {
-        warnings.extend(Object::of_vm(client, vm).await.unwrap_or_default().text("warning").map(str::to_owned));
+        warnings.extend(client.vm(vm).view().await.unwrap_or_default().warning);
     }
     warnings.iter().for_each(warn);
 }
 
 /// `key` is the attribute that lists the labels which the node must have.
-async fn of_constraints(client: &Client, text: &[u8], key: &str) {
+async fn of_constraints(client: &Cluster, text: &[u8], key: &str) {
     let mut names = values(text, "node");
     let mut labels = values(text, key);
     if names.is_empty() && labels.is_empty() {
         return;
     }
     // A confined user may not list the nodes.
-    let Ok(nodes) = json::filter_map(client, "nodes", Some).await else { return };
+    let Ok(nodes) = client.list::<view::Node>("nodes").await else { return };
     for node in nodes {
-        names.remove(node.get("name"));
-        labels.retain(|wanted| !node.words("spec/labels").contains(&wanted.as_str()));
+        names.remove(&node.name);
+        labels.retain(|wanted| !node.spec.labels.contains(wanted));
     }
     let names = names.iter().map(|name| format!("'{name}'"));
     for wanted in names.chain(labels.iter().map(|label| format!("with the label '{label}'"))) {

@@ -23,6 +23,12 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     })
 }
 
+/// Prints an array with one element per line, as the tree's `json` files do.
+pub fn print_array(values: &[impl ToString]) -> Result<(), Failure> {
+    let lines: Vec<String> = values.iter().map(ToString::to_string).collect();
+    print(format!("[{}]\n", lines.join(",\n")).as_bytes())
+}
+
 pub fn print_error(text: impl Display) {
     // If stderr cannot be written, there is nowhere else to report the error.
     let _ = io::stderr().write_all(format!("blixard: {text}\n").as_bytes());

@@ -1,7 +1,8 @@
 //! Failures of client commands.
 
+use blixard_client::{Cluster, Error};
 use blixard_ninep::client::error_log::{explain, read_error_log};
-use blixard_ninep::client::{Client, ClientError, ConnectError};
+use blixard_ninep::client::{ClientError, ConnectError};
 use std::io;
 use std::path::PathBuf;
 
@@ -12,6 +13,8 @@ pub enum Failure {
     At { path: String, error: ClientError },
     #[error("{error}")]
     Connect { error: ConnectError },
+    #[error(transparent)]
+    Client(Error),
     #[error("{0}")]
     Context(String),
     #[error("{0}")]
@@ -76,11 +79,35 @@ impl Failure {
     }
 }
 
+/// An error at a file takes one form, whether it comes from the library or from the 9P client.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error {
+            Error::Refused { path, code, message: Some(message), .. } => {
+                Failure::At { path, error: ClientError::Explained { errno: code.errno(), message } }
+            }
+            Error::Refused { path, code, .. } => {
+                Failure::At { path, error: ClientError::Refused { errno: code.errno() } }
+            }
+            Error::Connection { path, source, .. } => match source.downcast() {
+                Ok(error) => Failure::At { path, error: *error },
+                Err(other) => Failure::Object(format!("{path}: {other}")),
+            },
+            Error::NoVm(vm) => Failure::no_vm(&vm),
+            Error::Guest(message) => Failure::GuestAccess(message),
+            Error::Input(error) => Failure::Input(error),
+            other => Failure::Client(other),
+        }
+    }
+}
+
 /// Adds the server's message to a refusal of `work`.
-pub async fn explained<T>(client: &Client, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let before = read_error_log(client).await;
+pub async fn explained<T>(client: &Cluster, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let before = read_error_log(client.ninep()).await;
     match work.await {
-        Err(Failure::At { path, error }) => Err(Failure::At { path, error: explain(client, error, before).await }),
+        Err(Failure::At { path, error }) => {
+            Err(Failure::At { path, error: explain(client.ninep(), error, before).await })
+        }
         other => other,
     }
 }

@@ -1,0 +1,140 @@
+//! The client of a `call` file: one write, and its outcome.
+
+use crate::file::{File, LineReader, terminated};
+use crate::{Cluster, Code, Error, older};
+use blixard_api::call::{Line, Outcome};
+use blixard_ninep::client::ClientError;
+use blixard_ninep::linux::open;
+use blixard_text::attrs::quote;
+use futures::future::BoxFuture;
+use std::fmt;
+
+/// A verb that the cluster has accepted. Dropping it cancels nothing.
+///
+/// A call holds one open file until its outcome is known, and a user may have 4,096 on a node.
+pub struct Call {
+    source: Source,
+    created: Vec<String>,
+    warnings: Vec<String>,
+}
+
+enum Source {
+    File(Box<LineReader>),
+    /// Gives the rest of the reply for a node without `call`.
+    Older(BoxFuture<'static, Result<Vec<Line>, Error>>),
+    Ended(Outcome),
+}
+
+impl Call {
+    pub(crate) async fn start(cluster: &Cluster, directory: &str, lines: &str) -> Result<Call, Error> {
+        let text = terminated(lines);
+        let file = match File::open(cluster, &format!("{directory}/call"), open::READ_WRITE).await {
+            // The node is older, an upgrade is unfinished, or this kind has no verb that takes time.
+            Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Unsupported)) => {
+                let older::Accepted { created, reply } = older::call(cluster, directory, &text).await?;
+                return Ok(Call { source: Source::Older(reply), created, warnings: Vec::new() });
+            }
+            opened => opened?,
+        };
+        if let Err(error) = file.raw.write(0, text.as_bytes()).await {
+            return Err(refusal(&file, error).await);
+        }
+        Ok(Call { source: Source::File(Box::new(LineReader::new(file))), created: Vec::new(), warnings: Vec::new() })
+    }
+
+    /// Waits until this call's own work has taken effect. After a timeout, it can be called again.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Unknown`], unless the connection fails.
+    pub async fn wait(&mut self) -> Result<(), Error> {
+        loop {
+            if let Source::Ended(outcome) = &self.source {
+                return match outcome.clone() {
+                    Outcome::Done => Ok(()),
+                    Outcome::Failed { code, message } => Err(Error::Failed { code, message }),
+                    Outcome::Unknown { message } => Err(Error::Unknown { message }),
+                };
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// The names of the snapshots, or the numbers of the VMs, that the verb has created. They are known before the
+    /// outcome. For a verb that creates nothing, this waits for the outcome.
+    pub async fn created(&mut self) -> Result<Vec<String>, Error> {
+        while self.created.is_empty() && !matches!(self.source, Source::Ended(_)) {
+            self.receive().await?;
+        }
+        Ok(self.created.clone())
+    }
+
+    /// Messages for the user, such as that a change needs a restart. They are complete after [`Call::wait`].
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    async fn receive(&mut self) -> Result<(), Error> {
+        let lines = match &mut self.source {
+            Source::Ended(_) => return Ok(()),
+            Source::File(reader) => match reader.next_lines().await? {
+                Some(text) => text.lines().filter_map(Line::parse).collect(),
+                None => return Err(Error::malformed(&reader.file.path, "it has no outcome")),
+            },
+            Source::Older(reply) => match reply.await {
+                Ok(lines) => lines,
+                Err(error) => {
+                    // The future must not be polled again.
+                    self.source = Source::Ended(Outcome::Unknown { message: error.to_string() });
+                    return Err(error);
+                }
+            },
+        };
+        for line in lines {
+            match line {
+                Line::Created(path) => self.created.extend(path.rsplit('/').next().map(str::to_owned)),
+                Line::Warning(message) => self.warnings.push(message),
+                Line::Outcome(outcome) => self.source = Source::Ended(outcome),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call").field("created", &self.created).field("warnings", &self.warnings).finish_non_exhaustive()
+    }
+}
+
+/// Adds the message, which the same descriptor has.
+async fn refusal(file: &File, error: ClientError) -> Error {
+    let ClientError::Refused { errno } = error else { return file.error(error) };
+    let reply = file.raw.read_all().await.unwrap_or_default();
+    match Outcome::of_reply(&String::from_utf8_lossy(&reply)) {
+        Some(Outcome::Failed { message, .. } | Outcome::Unknown { message }) => {
+            file.error(ClientError::Explained { errno, message })
+        }
+        _ => file.error(error),
+    }
+}
+
+/// The verb, which may be empty, and the quoted attributes.
+pub fn line(verb: &str, attributes: &[impl AsRef<str>]) -> String {
+    let mut line = verb.to_owned();
+    for word in attributes {
+        if !line.is_empty() {
+            line.push(' ');
+        }
+        line += &quote_attribute(word.as_ref());
+    }
+    line
+}
+
+/// Quotes `attr=value` in the tree's syntax.
+pub fn quote_attribute(word: &str) -> String {
+    match word.split_once('=') {
+        Some((attr, value)) => format!("{attr}={}", quote(value)),
+        None => quote(word).into_owned(),
+    }
+}

@@ -1,0 +1,158 @@
+//! The connection to a cluster, and requests by path.
+
+use crate::file::File;
+use crate::{Call, Error, Events, Vm, call, listing, view};
+use blixard_api::lines;
+use blixard_ninep::client::{Client, ClientOptions, NodeList};
+use blixard_ninep::linux::open;
+use serde::de::DeserializeOwned;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+/// A connection to one node of a cluster. Clones share it, and their requests run concurrently.
+///
+/// A lost connection is not restored: connect again after an [`Error::Connection`].
+#[derive(Clone)]
+pub struct Cluster(Arc<Client>);
+
+impl Cluster {
+    /// Connects to the first of `nodes` that answers, as `blixard --at` does: `unix!/run/blixard/sock`, or
+    /// `alpha,beta`. TLS uses the identity in `$BLIXARD_IDENTITY`, or else `~/.config/blixard/identity.pem`.
+    pub async fn connect(nodes: &str) -> Result<Cluster, Error> {
+        Cluster::connect_with(nodes, ClientOptions::default()).await
+    }
+
+    /// Like [`Cluster::connect`], with an identity file from `blixard users add` or `blixard login`.
+    pub async fn connect_as(nodes: &str, identity: impl AsRef<Path>) -> Result<Cluster, Error> {
+        let identity = Some(identity.as_ref().to_owned());
+        Cluster::connect_with(nodes, ClientOptions { identity, ..ClientOptions::default() }).await
+    }
+
+    async fn connect_with(nodes: &str, options: ClientOptions) -> Result<Cluster, Error> {
+        let nodes = nodes.parse::<NodeList>().map_err(|error| Error::Connect(error.into()))?;
+        nodes.connect(&options).await.map(Cluster::from).map_err(|error| Error::Connect(error.into()))
+    }
+
+    /// The user of this connection.
+    pub async fn me(&self) -> Result<view::Me, Error> {
+        self.read_fields("me").await
+    }
+
+    /// The VM with this name or number. Nothing is looked up until it is used.
+    pub fn vm(&self, name: impl ToString) -> Vm {
+        Vm { cluster: self.clone(), name: name.to_string() }
+    }
+
+    /// The VMs that the user can see.
+    pub async fn vms(&self) -> Result<Vec<view::Vm>, Error> {
+        self.list("vms").await
+    }
+
+    /// Creates a VM without starting it. Each attribute is one unquoted `ATTR=VALUE`, such as `note=the shop`.
+    pub async fn create_vm(&self, attributes: &[&str]) -> Result<Vm, Error> {
+        Ok(self.vm(self.create("vms", &call::line("", attributes)).await?))
+    }
+
+    /// Writes lines in the tree's syntax to the `new` file of a kind, such as `volumes`. Returns the reply, which has
+    /// one number per line.
+    pub async fn create(&self, kind: &str, lines: &str) -> Result<String, Error> {
+        File::open(self, &format!("{kind}/new"), open::READ_WRITE).await?.request(lines).await
+    }
+
+    /// All objects of a kind, as in `cluster.list::<view::Volume>("volumes")`.
+    pub async fn list<T: DeserializeOwned>(&self, kind: &str) -> Result<Vec<T>, Error> {
+        self.filter_map(kind, Some).await
+    }
+
+    /// One object, as in `cluster.view::<view::Node>("nodes/alpha")`. The cluster's own directory is empty.
+    pub async fn view<T: DeserializeOwned>(&self, directory: &str) -> Result<T, Error> {
+        let path = format!("{directory}/json");
+        match self.read(&path).await {
+            // In an older release, only some kinds have the file.
+            Err(error) if error.is_not_found() => self.read_fields(&format!("{directory}/status")).await,
+            read => serde_json::from_slice(&read?).map_err(|error| Error::malformed(&path, error)),
+        }
+    }
+
+    /// Like [`Cluster::view`], but None if there is no such object.
+    pub async fn find<T: DeserializeOwned>(&self, directory: &str) -> Result<Option<T>, Error> {
+        match self.view(directory).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    /// Sends lines in the syntax of `ctl` to any object, as in `cluster.call("nodes/alpha", "drain")`.
+    pub async fn call(&self, directory: &str, lines: &str) -> Result<Call, Error> {
+        Call::start(self, directory, lines).await
+    }
+
+    /// The events of a kind such as `vms`, of an object such as `vms/web`, or with an empty path of the whole cluster.
+    /// They start now, except that an object's past events come first.
+    pub async fn events(&self, directory: &str) -> Result<Events, Error> {
+        Events::open(self, directory).await
+    }
+
+    /// Reads a file of the tree, such as `vms/web/log`, of at most 64 MiB.
+    pub async fn read(&self, path: &str) -> Result<Vec<u8>, Error> {
+        self.0.read_all(path).await.map_err(|error| Error::at(path, error))
+    }
+
+    /// Writes to a file of the tree, such as `vms/web/userdata`, in one message, and closes it.
+    pub async fn write(&self, path: &str, data: impl AsRef<[u8]>) -> Result<(), Error> {
+        let file = File::open(self, path, open::WRITE_ONLY).await?;
+        file.write(data.as_ref()).await?;
+        file.raw.close().await.map_err(|error| Error::at(path, error))
+    }
+}
+
+#[doc(hidden)]
+impl Cluster {
+    pub fn ninep(&self) -> &Client {
+        &self.0
+    }
+
+    /// Maps the objects of a kind as they arrive, because there may be a million.
+    pub async fn filter_map<O: DeserializeOwned, T>(
+        &self,
+        kind: &str,
+        map: impl FnMut(O) -> Option<T>,
+    ) -> Result<Vec<T>, Error> {
+        listing::filter_map(&File::open(self, &format!("{kind}/json"), open::READ_ONLY).await?, map).await
+    }
+
+    /// Reads a file of `key value` lines.
+    pub async fn read_fields<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        lines::parse(&String::from_utf8_lossy(&self.read(path).await?)).map_err(|error| Error::malformed(path, error))
+    }
+
+    /// The node that this connection goes to.
+    pub async fn own_node(&self) -> Result<view::Node, Error> {
+        let status: view::ClusterStatus = self.view("").await?;
+        self.view(&format!("nodes/{}", status.node.unwrap_or_default())).await
+    }
+
+    /// Blocks on an object's `wait` file, and returns its state.
+    pub async fn settle(&self, directory: &str) -> Result<String, Error> {
+        self.await_word(&format!("{directory}/wait")).await
+    }
+
+    pub(crate) async fn await_word(&self, path: &str) -> Result<String, Error> {
+        let line = self.0.read_first(path).await.map_err(|error| Error::at(path, error))?;
+        Ok(String::from_utf8_lossy(&line).trim().to_owned())
+    }
+}
+
+#[doc(hidden)]
+impl From<Client> for Cluster {
+    fn from(client: Client) -> Cluster {
+        Cluster(Arc::new(client))
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,12 @@
+//! What the command line and backups share: their failures, and output for a terminal.
+
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod env_file;
+pub mod failure;
+pub mod json;
+pub mod output;
+pub mod progress;
+pub mod text;
+pub mod vm;
+pub mod warnings;
