@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Programs link the library, so it has no part of the server.
     ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
-    ("cli", &["backup", "client", "command", "ninep", "userdata"]),
+    ("cli", &["api", "backup", "client", "command", "ninep", "userdata"]),
     ("cli::args", &["backup", "cli", "client", "command", "cluster", "config", "engine::host::fence"]),
     (
         "cli::dispatch",
@@ -84,6 +84,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
 
 /// Modules that neither wait nor perform I/O.
 const PURE: &[&str] = &[
+    "api",
     "cli::top::model",
     "cli::top::render",
     "engine::agent::leaks::compare",

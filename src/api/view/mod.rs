@@ -19,6 +19,7 @@ mod pool;
 mod secret;
 mod snapshot;
 mod spec;
+mod usage;
 mod user;
 mod vm;
 mod volume;
@@ -36,6 +37,7 @@ pub use pool::Pool;
 pub use secret::{KeyStatus, Secret, SecretState};
 pub use snapshot::{Snapshot, SnapshotOrigin, SnapshotState, SnapshotVolumes};
 pub use spec::{JobSpec, VmSpec};
+pub use usage::UsageRow;
 pub use user::{Resources, Role, User};
 pub use vm::{
     Attachment, CloudInit, DesiredState, DeviceState, DiskWrite, Machine, MigrationPhase, Nic, ServiceState, Vm, VmRow,

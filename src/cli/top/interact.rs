@@ -9,7 +9,6 @@ use super::screen::Screen;
 use crate::guest_access::OpenConsole;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
-use blixard_command::vm::write;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -92,7 +91,7 @@ fn connected(feed: &Feed) -> Result<Rc<Cluster>, Failure> {
 async fn send(feed: &Feed, verb: &str, vm: Target) -> Result<Reply, Failure> {
     let client = connected(feed)?;
     // The name may have passed to another VM, but a number is never reused.
-    write(&client, &vm.id.to_string(), "ctl", &format!("{verb}\n")).await?;
+    client.vm(vm.id).call(verb).await?;
     Ok(Reply::Message(Message::Note(format!("{}: {verb} accepted", vm.label))))
 }
 

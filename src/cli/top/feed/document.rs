@@ -33,7 +33,7 @@ pub async fn follow(session: &Session<'_>) -> Infallible {
 async fn follow_page(session: &Session<'_>, page: &Page) -> Infallible {
     let path = &page.path();
     let row = |cluster: &Cluster| cluster.row(page.target.kind, page.target.id).cloned();
-    let attempt = |row: Option<Row>| row.map(|row| row.get("attempt").parse::<u64>().unwrap_or(0).max(1));
+    let attempt = |row: Option<Row>| Some(row?.job()?.attempt.max(1));
     loop {
         let before = row(&session.cluster.borrow());
         let changed = || until(session.cluster, |cluster| row(cluster) != before);

@@ -1,10 +1,10 @@
 //! Follows the event streams, and marks the rows that they are about as stale.
 
-use super::session::{LineBuffer, Session, until};
-use crate::top::model::row::{Kind, Row};
-use blixard_ninep::client::ClientError;
-use blixard_ninep::linux::open;
-use blixard_text::Code;
+use super::session::{Session, until};
+use crate::top::model::row::{Item, Kind, Row};
+use blixard_client::{Cluster, Code, Error, Event};
+use blixard_command::failure::Failure;
+use futures::FutureExt;
 use futures::future::try_join_all;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,57 +14,63 @@ use tokio::time::sleep;
 const PAST_ENTRIES: u64 = 2_000;
 /// The pause after a small read, so that a busy node sends its events in batches.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-const SMALL_READ_BYTES: usize = 4096;
+const SMALL_READ_EVENTS: usize = 80;
 
-pub async fn follow(session: &Session<'_>) -> Result<Infallible, ClientError> {
+pub async fn follow(session: &Session<'_>, client: &Cluster) -> Result<Infallible, Failure> {
     // The first screen comes first. The streams start in the past, so nothing is missed.
     until(session.cluster, |cluster| cluster.tables.vms.is_loaded).await;
     let Some(vms) = &session.confined_to else {
-        read_stream(session, "events", Some(session.start_seq.saturating_sub(PAST_ENTRIES) + 1)).await?;
-        return Err(ClientError::Closed("the node has ended its events".to_owned()));
+        read_stream(session, client, "", Some(session.start_seq.saturating_sub(PAST_ENTRIES) + 1)).await?;
+        return Err(Failure::Object("the node has ended its events".to_owned()));
     };
-    try_join_all(vms.iter().map(|id| follow_vm(session, *id))).await?;
+    try_join_all(vms.iter().map(|id| follow_vm(session, client, *id))).await?;
     std::future::pending().await
 }
 
 /// Returns when the VM has been deleted.
-async fn follow_vm(session: &Session<'_>, id: u64) -> Result<(), ClientError> {
-    let ended = read_stream(session, &format!("vms/{id}/events"), None).await;
+async fn follow_vm(session: &Session<'_>, client: &Cluster, id: u64) -> Result<(), Error> {
+    let ended = read_stream(session, client, &format!("vms/{id}"), None).await;
     session.invalidate(Kind::Vms, Some(id));
-    ended.or_else(|error| if error.is_refused_with(Code::NotFound) { Ok(()) } else { Err(error) })
+    ended.or_else(|error| if error.code() == Some(Code::NotFound) { Ok(()) } else { Err(error) })
 }
 
-async fn read_stream(session: &Session<'_>, path: &str, mut from: Option<u64>) -> Result<(), ClientError> {
-    let (file, mut buffer) = (session.client.open(path, open::READ_WRITE).await?, LineBuffer::default());
+async fn read_stream(session: &Session<'_>, client: &Cluster, directory: &str, from: Option<u64>) -> Result<(), Error> {
+    let mut events = client.events(directory).await?;
+    if let Some(seq) = from {
+        events.resume(seq).await?;
+    }
+    let mut batch_size = 0;
     loop {
-        if let Some(seq) = from {
-            file.write(0, format!("from={seq}\n").as_bytes()).await?;
-        }
-        let chunk = file.read(0).await?;
-        if chunk.is_empty() {
-            return Ok(());
-        }
-        let text = buffer.push(&chunk);
-        text.lines().filter_map(Row::from_event).for_each(|event| record(session, event));
-        from = text.lines().find_map(resumption_after_loss);
-        if from.is_some_and(|seq| seq > session.start_seq + 1) {
-            Kind::ALL.into_iter().for_each(|kind| session.invalidate(kind, None));
-        }
-        if from.is_none() && chunk.len() < SMALL_READ_BYTES {
-            sleep(BATCH_DELAY).await;
+        match paced(events.next(), &mut batch_size).await {
+            Ok(Some(event)) => record(session, event),
+            Ok(None) => return Ok(()),
+            Err(Error::EventsLost { oldest, .. }) => {
+                if oldest > session.start_seq + 1 {
+                    Kind::ALL.into_iter().for_each(|kind| session.invalidate(kind, None));
+                }
+                events.resume(oldest).await?;
+            }
+            Err(error) => return Err(error),
         }
     }
 }
 
-/// The oldest sequence number that the node still has, if the line reports lost events.
-fn resumption_after_loss(line: &str) -> Option<u64> {
-    let (_, rest) = line.strip_prefix("# lost")?.split_once("from=")?;
-    rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+/// Awaits the next event, with a pause if a small batch has just run out.
+async fn paced<T>(next: impl Future<Output = T>, batch_size: &mut usize) -> T {
+    let mut next = std::pin::pin!(next);
+    if let Some(buffered) = next.as_mut().now_or_never() {
+        *batch_size += 1;
+        return buffered;
+    }
+    if std::mem::take(batch_size) < SMALL_READ_EVENTS {
+        sleep(BATCH_DELAY).await;
+    }
+    next.await
 }
 
-fn record(session: &Session<'_>, event: Row) {
-    if event.id > session.start_seq {
-        match event.get("object").split_once('/').map(|(directory, entry)| (directory, entry.parse::<u64>())) {
+fn record(session: &Session<'_>, event: Event) {
+    if event.seq > session.start_seq {
+        match event.object.split_once('/').map(|(directory, entry)| (directory, entry.parse::<u64>())) {
             Some(("vms", Ok(id))) => session.invalidate(Kind::Vms, Some(id)),
             Some(("jobs", Ok(id))) => session.invalidate(Kind::Jobs, Some(id)),
             // The loss or return of a node affects its VMs.
@@ -74,5 +80,6 @@ fn record(session: &Session<'_>, event: Row) {
         // Most events change an allocation.
         session.invalidate(Kind::Nodes, None);
     }
-    session.cluster.send_modify(|cluster| cluster.add_event(event));
+    let item = Item::Event { time: event.time, object: event.object, text: event.text };
+    session.cluster.send_modify(|cluster| cluster.add_event(Row { kind: Kind::Events, id: event.seq, item }));
 }

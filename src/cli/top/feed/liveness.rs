@@ -1,7 +1,8 @@
 //! Detects a silent node and a lost quorum. Both need a probe: an event would need a commit and a working connection.
 
-use super::session::Session;
+use super::session::{Session, parse_fields};
 use crate::top::model::cluster::Link;
+use blixard_api::view::ClusterStatus;
 use blixard_ninep::client::ClientError;
 use blixard_text::Code;
 use std::convert::Infallible;
@@ -27,12 +28,14 @@ pub async fn probe(session: &Session<'_>) -> Result<Infallible, ClientError> {
                 timeout(SILENCE_TIMEOUT, read).await.map_err(|_| ClientError::TimedOut(SILENCE + SILENCE_TIMEOUT))??
             }
         };
+        let status: Option<ClusterStatus> =
+            if session.is_confined() { None } else { Some(parse_fields(&String::from_utf8_lossy(&reply))?) };
         // Lesser changes can wait for the next frame.
         session.cluster.send_if_modified(|cluster| {
             let was_quorum_lost = cluster.is_quorum_lost;
-            if !session.is_confined() {
-                cluster.status = String::from_utf8_lossy(&reply).into_owned();
-                cluster.is_quorum_lost = cluster.status("quorum") == Some("no");
+            if let Some(status) = status {
+                cluster.is_quorum_lost = !status.quorum;
+                cluster.status = Some(status);
             }
             std::mem::replace(&mut cluster.link, Link::Up) != Link::Up || cluster.is_quorum_lost != was_quorum_lost
         });

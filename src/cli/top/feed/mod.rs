@@ -10,6 +10,7 @@ mod usage;
 use super::model::cluster::{Cluster, Link};
 use super::model::row::Kind;
 use super::model::view::Focus;
+use blixard_command::failure::Failure;
 use blixard_ninep::client::{Client, ClientError, ClientOptions, NodeList};
 use blixard_util::backoff::Backoff;
 use session::Session;
@@ -70,15 +71,18 @@ impl Feed {
         self.client.replace(Rc::downgrade(&client));
         let session = &Session::start(client.ninep(), &self.cluster, &self.focus).await?;
         tokio::select! {
-            failed = liveness::probe(session) => failed,
-            failed = events::follow(session) => failed,
-            never = liveness::probe_quorum(session), if session.is_confined() => Ok(never),
-            never = tables::follow(session, Kind::Vms) => Ok(never),
-            never = tables::follow(session, Kind::Nodes) => Ok(never),
-            never = tables::follow(session, Kind::Jobs) => Ok(never),
-            never = usage::follow_nodes(session) => Ok(never),
-            never = usage::follow_vms(session) => Ok(never),
-            never = document::follow(session) => Ok(never),
-        }
+                    failed = liveness::probe(session) => failed,
+                    failed = events::follow(session, &client) => failed.map_err(|failure| match failure {
+        Failure::At { error, .. } => error,
+        other => ClientError::Closed(other.to_string()),
+        }),
+                    never = liveness::probe_quorum(session), if session.is_confined() => Ok(never),
+                    never = tables::follow(session, Kind::Vms) => Ok(never),
+                    never = tables::follow(session, Kind::Nodes) => Ok(never),
+                    never = tables::follow(session, Kind::Jobs) => Ok(never),
+                    never = usage::follow_nodes(session) => Ok(never),
+                    never = usage::follow_vms(session) => Ok(never),
+                    never = document::follow(session) => Ok(never),
+                }
     }
 }

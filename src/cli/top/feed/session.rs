@@ -3,9 +3,12 @@
 use crate::top::model::cluster::{Cluster, Link, Table};
 use crate::top::model::row::{Kind, PerKind};
 use crate::top::model::view::Focus;
+use blixard_api::lines;
+use blixard_api::view::ClusterStatus;
 use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::client::{Client, ClientError};
-use blixard_text::{Code, kv};
+use blixard_text::Code;
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use tokio::sync::watch;
 
@@ -41,17 +44,17 @@ impl<'a> Session<'a> {
         cluster: &'a watch::Sender<Cluster>,
         focus: &'a watch::Sender<Focus>,
     ) -> Result<Session<'a>, ClientError> {
-        let me = read_text(client, "me").await?;
+        let me = parse_fields(&read_text(client, "me").await?)?;
         let (status, confined_to) = match read_text(client, "status").await {
             Err(error) if error.is_refused_with(Code::NotFound) => {
                 let entries = client.list("vms").await?;
-                (String::new(), Some(entries.iter().filter_map(|entry| entry.name.parse::<u64>().ok()).collect()))
+                (None, Some(entries.iter().filter_map(|entry| entry.name.parse::<u64>().ok()).collect()))
             }
-            status => (status?, None),
+            status => (Some(parse_fields::<ClusterStatus>(&status?)?), None),
         };
-        let start_seq = kv::value(&status, "seq").and_then(|seq| seq.parse().ok()).unwrap_or(0);
+        let start_seq = status.as_ref().map_or(0, |status| status.seq);
         cluster.send_modify(|cluster| {
-            (cluster.link, cluster.me, cluster.status) = (Link::Up, me, status);
+            (cluster.link, cluster.me, cluster.status) = (Link::Up, Some(me), status);
             cluster.tables.events = Table { is_loaded: true, ..Table::default() };
             cluster.histories.vms.clear();
         });
@@ -94,6 +97,10 @@ pub async fn until<T>(value: &watch::Sender<T>, condition: impl FnMut(&T) -> boo
 
 pub async fn read_text(client: &Client, path: &str) -> Result<String, ClientError> {
     Ok(String::from_utf8_lossy(&client.read_all(path).await?).into_owned())
+}
+
+pub fn parse_fields<T: DeserializeOwned>(text: &str) -> Result<T, ClientError> {
+    lines::parse(text).map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
 /// Joins the lines that reads have split.

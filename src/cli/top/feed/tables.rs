@@ -2,7 +2,8 @@
 
 use super::session::{CONCURRENT_READS, LineBuffer, Session, Stale, read_text, until};
 use crate::top::model::cluster::Table;
-use crate::top::model::row::{Heading, Kind, Row};
+use crate::top::model::row::{Kind, Row};
+use blixard_api::lines::Heading;
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::Code;

@@ -2,6 +2,7 @@
 
 use super::session::{CONCURRENT_READS, Session, read_text, until};
 use crate::top::model::cluster::Cluster;
+use crate::top::model::row::Row;
 use crate::top::model::usage::{self, SAMPLE_SECONDS, Sample};
 use futures::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,8 +67,8 @@ async fn read_newest(session: &Session<'_>) {
 }
 
 fn node_files(cluster: &Cluster, file: &str) -> Vec<(u64, String)> {
-    let nodes = cluster.tables.nodes.rows.values().filter(|node| node.is_active());
-    nodes.map(|node| (node.id, format!("nodes/{}/{file}", node.get("name")))).collect()
+    let nodes = cluster.tables.nodes.rows.values().filter(|node| node.is_active()).filter_map(Row::node);
+    nodes.map(|node| (node.id, format!("nodes/{}/{file}", node.name))).collect()
 }
 
 fn vm_files(cluster: &Cluster, ids: &BTreeSet<u64>, rereads: bool) -> Vec<(u64, String)> {

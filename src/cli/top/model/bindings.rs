@@ -33,7 +33,7 @@ pub enum Effect {
     Quit,
     Suspend,
     Repaint,
-    /// Write a verb to a VM's `ctl`.
+    /// Send a verb to a VM.
     Send(&'static str, Target),
     Console(Target),
 }

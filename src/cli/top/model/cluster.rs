@@ -1,8 +1,8 @@
 //! What is known about the cluster.
 
-use super::row::{Kind, PerKind, Row};
+use super::row::{Field, Kind, PerKind, Row};
 use super::usage::{Metric, Sample};
-use blixard_text::kv;
+use blixard_api::view::{ClusterStatus, JobState, Me};
 use std::collections::BTreeMap;
 
 const EVENTS_MAX: usize = 2_000;
@@ -17,10 +17,10 @@ const DOCUMENT_BYTES_MAX: usize = 256 * 1024;
 pub struct Cluster {
     pub link: Link,
     pub is_quorum_lost: bool,
-    /// The text of `/status`; empty for a confined user.
-    pub status: String,
-    /// The text of `/me`.
-    pub me: String,
+    /// None for a confined user.
+    pub status: Option<ClusterStatus>,
+    /// None until the first connection.
+    pub me: Option<Me>,
     pub tables: PerKind<Table>,
     /// The samples of the nodes, and of the VMs on the screen, oldest first.
     pub histories: PerKind<BTreeMap<u64, Vec<Sample>>>,
@@ -41,10 +41,6 @@ pub enum Link {
 }
 
 impl Cluster {
-    pub fn status(&self, key: &str) -> Option<&str> {
-        kv::value(&self.status, key)
-    }
-
     pub fn row(&self, kind: Kind, id: u64) -> Option<&Row> {
         self.tables.get(kind).rows.get(&id)
     }
@@ -60,10 +56,10 @@ impl Cluster {
 
     /// The VM, node or job that an event is about.
     pub fn subject(&self, event: &Row) -> Option<&Row> {
-        match event.get("object").split_once('/')? {
+        match event.text(Field::Object).split_once('/')? {
             ("vms", id) => self.row(Kind::Vms, id.parse().ok()?),
             ("jobs", id) => self.row(Kind::Jobs, id.parse().ok()?),
-            ("nodes", name) => self.tables.nodes.rows.values().find(|node| node.get("name") == name),
+            ("nodes", name) => self.tables.nodes.rows.values().find(|node| node.text(Field::Name) == name),
             _ => None,
         }
     }
@@ -96,8 +92,10 @@ impl Table {
             return;
         }
         self.is_truncated = true;
-        for spared in [&["running", "assigned", "ready", "pending"][..], &["running"]] {
-            let droppable = self.rows.values().filter(|job| !spared.contains(&job.get("state"))).map(|job| job.id);
+        let unfinished = [JobState::Running, JobState::Assigned, JobState::Ready, JobState::Pending];
+        for spared in [&unfinished[..], &[JobState::Running]] {
+            let droppable =
+                self.rows.values().filter_map(Row::job).filter(|job| !spared.contains(&job.state)).map(|job| job.id);
             for id in Vec::from_iter(droppable.take(self.rows.len().saturating_sub(JOBS_MAX))) {
                 self.rows.remove(&id);
             }

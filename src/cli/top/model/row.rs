@@ -1,7 +1,8 @@
-//! The kinds of rows, and how they are parsed from `list`, `status` and `events` files.
+//! The kinds of rows, and how they are parsed from `list` and `status` files.
 
-use super::printable::printable;
-use blixard_text::kv;
+use blixard_api::lines::{self, Heading};
+use blixard_api::view::{JobRow, NodeRow, NodeState, VmRow, VmState};
+use std::borrow::Cow;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Kind {
@@ -38,15 +39,6 @@ impl Kind {
             Kind::Events => &[],
         }
     }
-
-    fn fields(self) -> &'static [&'static str] {
-        match self {
-            Kind::Vms => &["id", "name", "state", "node", "ip", "health", "created", "node-lost", "service", "tags"],
-            Kind::Nodes => &["name", "state", "schedule", "role", "vms", "memory", "promised", "cpus", "health"],
-            Kind::Jobs => &["id", "state", "attempt", "node", "owner", "command", "created"],
-            Kind::Events => &["seq", "time", "object", "event"],
-        }
-    }
 }
 
 /// One value for each kind.
@@ -78,64 +70,121 @@ impl<T> PerKind<T> {
     }
 }
 
-/// An object or an event. Its values are printable.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An object or an event.
+#[derive(Debug, Clone, PartialEq)]
 pub struct Row {
     pub kind: Kind,
     pub id: u64,
-    values: Vec<String>,
+    pub item: Item,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Item {
+    Vm(VmRow),
+    Node(NodeRow),
+    Job(JobRow),
+    Event { time: String, object: String, text: String },
+}
+
+/// A value that a column can show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Field {
+    Id,
+    Name,
+    State,
+    Health,
+    Node,
+    Address,
+    Tags,
+    Role,
+    Schedule,
+    Vms,
+    Cpus,
+    Owner,
+    Command,
+    /// When an object was created, or an event happened.
+    Time,
+    Object,
+    Event,
 }
 
 impl Row {
     pub fn from_list(kind: Kind, heading: &Heading, line: &str) -> Option<Row> {
-        Row::new(kind, "id", heading.split(line))
+        Row::of_object(match kind {
+            Kind::Vms => Item::Vm(heading.row(line).ok()?),
+            Kind::Nodes => Item::Node(heading.row(line).ok()?),
+            Kind::Jobs => Item::Job(heading.row(line).ok()?),
+            Kind::Events => return None,
+        })
     }
 
     pub fn from_status(kind: Kind, status: &str) -> Option<Row> {
-        Row::new(kind, "id", |key| kv::value(status, key))
+        Row::of_object(match kind {
+            Kind::Vms => Item::Vm(lines::parse(status).ok()?),
+            Kind::Nodes => Item::Node(lines::parse(status).ok()?),
+            Kind::Jobs => Item::Job(lines::parse(status).ok()?),
+            Kind::Events => return None,
+        })
     }
 
-    /// The id is the sequence number.
-    pub fn from_event(line: &str) -> Option<Row> {
-        let cells = Kind::Events.fields().iter().zip(line.splitn(Kind::Events.fields().len(), ' '));
-        Row::new(Kind::Events, "seq", |key| cells.clone().find(|(field, _)| **field == key).map(|(_, cell)| cell))
+    fn of_object(item: Item) -> Option<Row> {
+        let (kind, id) = match &item {
+            Item::Vm(vm) => (Kind::Vms, vm.id),
+            Item::Node(node) => (Kind::Nodes, node.id),
+            Item::Job(job) => (Kind::Jobs, job.id),
+            Item::Event { .. } => return None,
+        };
+        Some(Row { kind, id, item })
     }
 
-    fn new<'t>(kind: Kind, id_key: &str, value: impl Fn(&str) -> Option<&'t str>) -> Option<Row> {
-        let values = kind.fields().iter().map(|field| value(field).map(printable).unwrap_or_default());
-        Some(Row { kind, id: value(id_key)?.parse().ok()?, values: values.collect() })
+    pub fn vm(&self) -> Option<&VmRow> {
+        if let Item::Vm(vm) = &self.item { Some(vm) } else { None }
+    }
+
+    pub fn node(&self) -> Option<&NodeRow> {
+        if let Item::Node(node) = &self.item { Some(node) } else { None }
+    }
+
+    pub fn job(&self) -> Option<&JobRow> {
+        if let Item::Job(job) = &self.item { Some(job) } else { None }
     }
 
     /// Empty if the value is absent.
-    pub fn get(&self, field: &str) -> &str {
-        self.kind.fields().iter().zip(&self.values).find(|(name, _)| **name == field).map_or("", |(_, value)| value)
+    pub fn text(&self, field: Field) -> Cow<'_, str> {
+        match (&self.item, field) {
+            (_, Field::Id) => self.id.to_string().into(),
+            (Item::Vm(vm), Field::Name) => vm.name.as_deref().unwrap_or_default().into(),
+            (Item::Vm(vm), Field::State) => vm.state.as_str().into(),
+            (Item::Vm(vm), Field::Health) => vm.health.as_ref().map_or("", |health| health.as_str()).into(),
+            (Item::Vm(vm), Field::Node) => vm.node.as_deref().unwrap_or_default().into(),
+            (Item::Vm(vm), Field::Address) => vm.ip.map(|ip| ip.to_string()).unwrap_or_default().into(),
+            (Item::Vm(vm), Field::Tags) => vm.tags.join(",").into(),
+            (Item::Vm(vm), Field::Time) => vm.created.as_str().into(),
+            (Item::Node(node), Field::Name) => node.name.as_str().into(),
+            (Item::Node(node), Field::State) => node.state.as_str().into(),
+            (Item::Node(node), Field::Health) => node.health.as_str().into(),
+            (Item::Node(node), Field::Role) => node.role.as_str().into(),
+            (Item::Node(node), Field::Schedule) => node.schedule.as_str().into(),
+            (Item::Node(node), Field::Vms) => node.vms.to_string().into(),
+            (Item::Node(node), Field::Cpus) => node.cpus.to_string().into(),
+            (Item::Job(job), Field::State) => job.state.as_str().into(),
+            (Item::Job(job), Field::Owner) => job.owner.as_str().into(),
+            (Item::Job(job), Field::Command) => job.command.as_str().into(),
+            (Item::Job(job), Field::Node) => job.node.as_deref().unwrap_or_default().into(),
+            (Item::Job(job), Field::Time) => job.created.as_str().into(),
+            (Item::Event { time, .. }, Field::Time) => time.into(),
+            (Item::Event { object, .. }, Field::Object) => object.into(),
+            (Item::Event { text, .. }, Field::Event) => text.into(),
+            _ => "".into(),
+        }
     }
 
     /// Whether it is a node that is up, or a VM that has a process.
     pub fn is_active(&self) -> bool {
-        matches!(self.get("state"), "up" | "running" | "paused" | "stopping")
-    }
-}
-
-/// The first line of a table. Columns are found by name, because other releases have other columns.
-pub struct Heading(Vec<String>);
-
-impl Heading {
-    pub fn parse(line: &str) -> Heading {
-        Heading(line.split_ascii_whitespace().map(str::to_owned).collect())
-    }
-
-    /// Splits a line, and returns the lookup of its cells. Only the last cell may contain spaces.
-    pub fn split<'t>(&self, mut line: &'t str) -> impl Fn(&str) -> Option<&'t str> {
-        let mut cells = Vec::with_capacity(self.0.len());
-        for _ in 1..self.0.len() {
-            let (cell, rest) = line.split_once(' ').unwrap_or((line, ""));
-            cells.push(cell);
-            line = rest.trim_ascii_start();
-        }
-        cells.push(line);
-        move |column: &str| {
-            cells.get(self.0.iter().position(|name| name == column)?).copied().filter(|cell| *cell != "-")
+        match &self.item {
+            Item::Vm(vm) => matches!(vm.state, VmState::Running | VmState::Paused | VmState::Stopping),
+            Item::Node(node) => node.state == NodeState::Up,
+            Item::Job(_) | Item::Event { .. } => false,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Samples from the `usage` and `vm-usage` files.
 
-use super::row::Heading;
+use blixard_api::lines::Heading;
+use blixard_api::view::UsageRow;
 use jiff::Timestamp;
 
 /// The time between two samples.
@@ -47,15 +48,14 @@ pub fn parse(text: &str) -> impl Iterator<Item = (Option<u64>, Sample)> {
     let mut lines = text.lines();
     let heading = Heading::parse(lines.next().unwrap_or_default());
     lines.filter_map(move |line| {
-        let cell = heading.split(line);
-        let number = |column: &str| cell(column)?.parse::<f64>().ok();
+        let row: UsageRow = heading.row(line).ok()?;
         let sample = Sample {
-            time: cell("time")?.parse().ok()?,
-            cpu_percent: number("cpu"),
-            memory_bytes: number("guest-memory").or_else(|| number("memory")),
-            memory_total_bytes: number("memory-total"),
+            time: row.time.parse().ok()?,
+            cpu_percent: row.cpu,
+            memory_bytes: row.guest_memory.or(row.memory).map(|bytes| bytes as f64),
+            memory_total_bytes: row.memory_total.map(|bytes| bytes as f64),
         };
-        Some((cell("vm").and_then(|id| id.parse().ok()), sample))
+        Some((row.vm, sample))
     })
 }
 

@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use super::list::List;
-use super::row::{Kind, PerKind, Row};
+use super::row::{Field, Kind, PerKind, Row};
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
@@ -48,9 +48,9 @@ pub struct Target {
 
 impl Target {
     pub fn of(row: &Row) -> Target {
-        let (id, name) = (row.id, row.get("name"));
+        let (id, name) = (row.id, row.text(Field::Name));
         let (entry, label) = match row.kind {
-            Kind::Nodes => (name.to_owned(), format!("node {name}")),
+            Kind::Nodes => (name.to_string(), format!("node {name}")),
             Kind::Jobs => (id.to_string(), format!("job {id}")),
             _ if name.is_empty() => (id.to_string(), format!("VM {id}")),
             _ => (id.to_string(), format!("VM {id} ({name})")),
@@ -120,7 +120,7 @@ impl View {
         }
         let row = cluster.row(self.tab, self.list().selected()?)?;
         self.list().is_pinned = true;
-        match row.get("object").strip_prefix("jobs/").and_then(|id| id.parse::<u64>().ok()) {
+        match row.text(Field::Object).strip_prefix("jobs/").and_then(|id| id.parse::<u64>().ok()) {
             // The jobs may not have been read yet.
             Some(id) => Row::from_status(Kind::Jobs, &format!("id {id}")).as_ref().map(Target::of),
             None if row.kind == Kind::Events => cluster.subject(row).map(Target::of),

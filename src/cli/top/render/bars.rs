@@ -6,7 +6,7 @@ use crate::top::model::cluster::{Cluster, Link};
 use crate::top::model::printable::printable;
 use crate::top::model::row::Kind;
 use crate::top::model::view::{Message, Mode, View};
-use blixard_text::kv;
+use blixard_api::view::ClusterStatus;
 use ratatui::Frame;
 use ratatui::layout::Rect;
 use ratatui::style::Style;
@@ -16,22 +16,25 @@ const NOTICE_LINES_MAX: usize = 5;
 
 pub fn draw_title(frame: &mut Frame<'_>, area: Rect, cluster: &Cluster, now: &jiff::ZonedDateTime) {
     let mut left = Line::from(theme::label("blixard", SELECTED));
-    left.spans.extend(cluster.status("cluster").map(|name| theme::label(name, STRONG)));
+    let status = cluster.status.as_ref();
+    left.spans.extend(status.and_then(|status| status.cluster.as_ref()).map(|name| theme::label(name, STRONG)));
     left.push_span(match cluster.link {
-        _ if cluster.me.is_empty() => theme::label("connecting…", MUTED),
+        _ if cluster.me.is_none() => theme::label("connecting…", MUTED),
         Link::Up if cluster.is_quorum_lost => theme::label("✗ no quorum", BAD),
         Link::Up => theme::label("● quorum", GOOD),
         Link::Silent | Link::Lost(_) => theme::label("✗ offline", BAD),
     });
-    let me = |key| kv::value(&cluster.me, key).unwrap_or("-");
+    let (user, role) = cluster.me.as_ref().map_or(("-", "-"), |me| (&me.user, me.role.as_str()));
     let right = Line::from(vec![
-        Span::raw(me("user")),
-        theme::label(format!("({})", me("role")), MUTED),
+        Span::raw(user),
+        theme::label(format!("({role})"), MUTED),
         theme::label(now.strftime("%H:%M:%S"), PLAIN),
     ]);
     let fits = |left: &Line<'_>, more: usize| left.width() + more + right.width() < usize::from(area.width);
-    for key in ["node", "leader"] {
-        if let Some(name) = cluster.status(key).filter(|name| fits(&left, key.len() + name.len() + 3)) {
+    let node = status.and_then(|status| status.node.as_deref());
+    let leader = status.map(|status| status.leader.as_deref().unwrap_or("-"));
+    for (key, name) in [("node", node), ("leader", leader)] {
+        if let Some(name) = name.filter(|name| fits(&left, key.len() + name.len() + 3)) {
             left.spans.extend([theme::label(key, MUTED), Span::raw(format!("{name} "))]);
         }
     }
@@ -43,7 +46,7 @@ pub fn draw_title(frame: &mut Frame<'_>, area: Rect, cluster: &Cluster, now: &ji
 
 /// Empty while all is well.
 pub fn alert(cluster: &Cluster, width: u16) -> Text<'static> {
-    let text = match (&cluster.link, cluster.status("disk-full")) {
+    let text = match (&cluster.link, cluster.status.as_ref().and_then(|status| status.disk_full.as_ref())) {
         (Link::Lost(reason), _) => format!("CONNECTION LOST, reconnecting: {reason}"),
         (Link::Silent, _) => "NO ANSWER from the node: this view may be out of date".to_owned(),
         _ if cluster.is_quorum_lost => "NO QUORUM: changes are refused, and this view may be out of date".to_owned(),
@@ -54,8 +57,10 @@ pub fn alert(cluster: &Cluster, width: u16) -> Text<'static> {
 }
 
 fn health_reason(cluster: &Cluster, width: u16) -> Text<'static> {
-    let Some(reason) = cluster.status("health-reason") else { return Text::default() };
-    let health = cluster.status("health").unwrap_or_default().to_uppercase();
+    let Some(ClusterStatus { health, health_reason: Some(reason), .. }) = &cluster.status else {
+        return Text::default();
+    };
+    let health = health.as_str().to_uppercase();
     notice(&format!("{health}: {reason}"), width, WARNING)
 }
 

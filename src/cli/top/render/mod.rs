@@ -76,11 +76,12 @@ mod tests {
     use super::super::model::cluster::Document;
     use super::super::model::{bindings, keys::Decoder, row::Row};
     use super::*;
+    use blixard_api::lines;
     use ratatui::{Terminal, backend::TestBackend};
 
     #[test]
     fn tags_and_the_reason_for_poor_health_are_shown() {
-        let status = "health degraded\nhealth-reason node beta is down\n".to_owned();
+        let status = lines::parse("health degraded\nhealth-reason node beta is down\n").ok();
         let mut cluster = Cluster { status, ..Cluster::default() };
         cluster.tables.vms.extend(Kind::Vms, Row::from_status(Kind::Vms, "id 1\nstate running\ntags prod,web\n"));
         let context = Context { now: jiff::ZonedDateTime::now(), has_colour: false };
@@ -95,7 +96,7 @@ mod tests {
         let hostile = "日本\x1b[2J\u{9b}\u{202e}\x07";
         let mut cluster = Cluster {
             link: Link::Lost(hostile.to_owned()),
-            status: format!("cluster {hostile}\n"),
+            status: lines::parse(&format!("cluster {hostile}\n")).ok(),
             document: Document::new("vms/1/status", hostile.as_bytes()),
             ..Cluster::default()
         };

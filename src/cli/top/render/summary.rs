@@ -3,9 +3,10 @@
 use super::format;
 use super::theme::{self, BAD, FRAME, MUTED, PLAIN, STRONG, WARNING};
 use crate::top::model::cluster::Cluster;
-use crate::top::model::row::{Kind, Row};
+use crate::top::model::row::{Field, Kind, Row};
 use crate::top::model::usage::{self, Metric, SAMPLE_SECONDS, Sample};
 use crate::top::model::view::{Target, View};
+use blixard_api::view::VmState;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -13,6 +14,16 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
 const FACTS_WIDTH: u16 = 31;
+const OBJECT_FACTS: [(&str, Field); 8] = [
+    ("state", Field::State),
+    ("health", Field::Health),
+    ("node", Field::Node),
+    ("ip", Field::Address),
+    ("tags", Field::Tags),
+    ("role", Field::Role),
+    ("vms", Field::Vms),
+    ("cpus", Field::Cpus),
+];
 
 type Facts<'a> = Vec<(&'static str, Span<'a>)>;
 
@@ -20,7 +31,7 @@ pub fn draw(frame: &mut Frame<'_>, area: Rect, cluster: &Cluster, view: &View) {
     let object = match &view.page {
         Some(page) => cluster.row(page.target.kind, page.target.id),
         // A confined user sees nothing of the cluster.
-        None if cluster.status.is_empty() => view.lists.vms.selected().and_then(|id| cluster.row(Kind::Vms, id)),
+        None if cluster.status.is_none() => view.lists.vms.selected().and_then(|id| cluster.row(Kind::Vms, id)),
         None => None,
     };
     let (title, facts, samples) = match object {
@@ -36,36 +47,51 @@ pub fn draw(frame: &mut Frame<'_>, area: Rect, cluster: &Cluster, view: &View) {
 }
 
 fn cluster_facts(cluster: &Cluster) -> Facts<'_> {
-    let value = |key| cluster.status(key).unwrap_or("-");
-    let vms = &cluster.tables.vms.rows;
-    let running = vms.values().filter(|vm| vm.get("state") == "running" && vm.get("node-lost").is_empty()).count();
+    let rows = &cluster.tables.vms.rows;
+    let running = rows.values().filter_map(Row::vm).filter(|vm| vm.state == VmState::Running && !vm.node_lost).count();
+    let vms = ("VMs", Span::raw(format!("{running}/{} running", rows.len())));
+    let Some(status) = &cluster.status else { return vec![vms] };
     let are_all_up = cluster.tables.nodes.rows.values().all(Row::is_active);
     let mut facts = vec![
-        ("health", theme::state(value("health").split([' ', ':']).next().unwrap_or_default())),
-        ("nodes", Span::styled(value("nodes"), if are_all_up { PLAIN } else { BAD })),
-        ("VMs", Span::raw(format!("{running}/{} running", vms.len()))),
+        ("health", theme::state(status.health.as_str())),
+        ("nodes", Span::styled(&status.nodes, if are_all_up { PLAIN } else { BAD })),
+        vms,
     ];
-    for (problem, style) in [("failed", BAD), ("unhealthy", BAD), ("degraded", WARNING)] {
-        let count = cluster.status(&format!("vms-{problem}")).filter(|count| *count != "0");
-        facts.extend(count.map(|count| ("", Span::styled(format!("{count} {problem}"), style))));
+    for (count, problem, style) in [
+        (status.vms_failed, "failed", BAD),
+        (status.vms_unhealthy, "unhealthy", BAD),
+        (status.vms_degraded, "degraded", WARNING),
+    ] {
+        if count > 0 {
+            facts.push(("", Span::styled(format!("{count} {problem}"), style)));
+        }
     }
-    facts.extend(["jobs", "images", "voters"].map(|key| (key, Span::raw(value(key)))));
+    for (label, count) in [("jobs", status.jobs), ("images", status.images), ("voters", status.voters)] {
+        facts.push((label, Span::raw(count.to_string())));
+    }
     facts
 }
 
 fn object_facts(row: &Row) -> Facts<'_> {
-    let keys = ["state", "health", "node", "ip", "tags", "role", "vms", "cpus"].into_iter();
-    let fact = |key| match key {
-        "state" if row.get("node-lost") == "yes" => (key, theme::state("node-lost")),
-        "state" | "health" => (key, theme::state(row.get(key))),
-        _ => (key, Span::raw(row.get(key))),
-    };
-    keys.filter(|key| !row.get(key).is_empty()).map(fact).collect()
+    let mut facts = Vec::new();
+    for (label, field) in OBJECT_FACTS {
+        let text = row.text(field);
+        let value = match field {
+            _ if text.is_empty() => continue,
+            Field::State if row.vm().is_some_and(|vm| vm.node_lost) => theme::state("node-lost"),
+            Field::State | Field::Health => theme::state(&text),
+            _ => Span::raw(text),
+        };
+        facts.push((label, value));
+    }
+    facts
 }
 
 fn cluster_usage(cluster: &Cluster) -> Vec<Sample> {
     let nodes = cluster.tables.nodes.rows.values();
-    usage::total(&Vec::from_iter(nodes.map(|node| (node.get("cpus").parse().unwrap_or(1.0), cluster.history(node)))))
+    usage::total(&Vec::from_iter(
+        nodes.map(|node| (node.node().map_or(1.0, |node| node.cpus.into()), cluster.history(node))),
+    ))
 }
 
 fn draw_chart(frame: &mut Frame<'_>, area: Rect, name: &str, metric: Metric, samples: &[Sample]) {

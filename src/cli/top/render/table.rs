@@ -5,7 +5,8 @@ use super::{bars, format, summary};
 use crate::top::model::cluster::{Cluster, Table};
 use crate::top::model::columns::{self, Column, Content};
 use crate::top::model::list::List;
-use crate::top::model::row::{Kind, Row};
+use crate::top::model::printable::printable;
+use crate::top::model::row::{Field, Kind, Row};
 use crate::top::model::view::View;
 use jiff::{Timestamp, ZonedDateTime};
 use ratatui::Frame;
@@ -138,22 +139,21 @@ fn highlight(frame: &mut Frame<'_>, line: Rect) {
 }
 
 fn cell(content: Content, width: u16, cluster: &Cluster, row: &Row, now: &ZonedDateTime) -> Line<'static> {
-    let time = |field| row.get(field).parse::<Timestamp>().ok();
+    let time = || row.text(Field::Time).parse::<Timestamp>().ok();
     let graphic_width = width.saturating_sub(FIGURE_WIDTH);
     let (text, style) = match content {
-        Content::Number("id") => (Some(row.id.to_string()), MUTED),
-        Content::Text("name") => (Some(row.get("name").to_owned()), STRONG),
-        Content::Text(field) | Content::Number(field) => (Some(row.get(field).to_owned()), PLAIN),
-        Content::Condition(field) => (Some(row.get(field).to_owned()), theme::condition(row.get(field)).1),
+        Content::Number(Field::Id) => (Some(row.id.to_string()), MUTED),
+        Content::Text(Field::Name) => (Some(row.text(Field::Name).into_owned()), STRONG),
+        Content::Text(field) | Content::Number(field) => (Some(row.text(field).into_owned()), PLAIN),
+        Content::Condition(field) => (Some(row.text(field).into_owned()), theme::condition(&row.text(field)).1),
         Content::State => return theme::state(columns::state(row)).into(),
-        Content::Age => (time("created").map(|at| format::age(now.timestamp().as_second() - at.as_second())), MUTED),
-        Content::Time => (
-            time("time").map(|at| at.to_zoned_datetime(now.time_zone().clone()).strftime("%H:%M:%S").to_string()),
-            MUTED,
-        ),
+        Content::Age => (time().map(|at| format::age(now.timestamp().as_second() - at.as_second())), MUTED),
+        Content::Time => {
+            (time().map(|at| at.to_zoned_datetime(now.time_zone().clone()).strftime("%H:%M:%S").to_string()), MUTED)
+        }
         Content::Subject => {
-            let name = cluster.subject(row).filter(|subject| subject.kind == Kind::Vms).map_or("", |vm| vm.get("name"));
-            (Some(format!("{} {name}", row.get("object"))), PLAIN)
+            let name = cluster.subject(row).and_then(|subject| subject.vm()?.name.as_deref()).unwrap_or_default();
+            (Some(format!("{} {name}", row.text(Field::Object))), PLAIN)
         }
         Content::Usage(metric) => match cluster.current(row, metric) {
             None => (None, MUTED),
@@ -168,7 +168,7 @@ fn cell(content: Content, width: u16, cluster: &Cluster, row: &Row, now: &ZonedD
         },
     };
     match text.filter(|text| !text.is_empty()) {
-        Some(text) => Span::styled(format::clip(&text, usize::from(width)), style).into(),
+        Some(text) => Span::styled(format::clip(&printable(&text), usize::from(width)), style).into(),
         None => Span::styled("-", MUTED).into(),
     }
 }
