@@ -1,9 +1,7 @@
 //! Saves a volume that no VM has, and restores any volume apart from its VM.
 
 use super::inventory::check_not_lost;
-use super::vm_json::VmJson;
-use super::volume_json::VolumeJson;
-use blixard_client::Cluster;
+use blixard_client::{Cluster, view};
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_text::{attrs::quote, size};
 
@@ -13,14 +11,13 @@ use super::operation::has_rules;
 use super::save::{ByPlan, cluster_ms, remove_bases};
 use super::store::Store;
 use super::upload::{Upload, write_volume};
-use super::{read, settle};
+use super::{read, volumes};
 use blixard_command::failure::{Failure, at};
-use blixard_command::json::Object;
 
 /// A volume that has been deleted, or has no data yet, needs no backup.
 pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
     read(client, "sync").await?;
-    let Some(volume) = VolumeJson::read(client, name).await?.filter(|volume| !volume.is_blank()) else {
+    let Some(volume) = volumes::find(client, name).await?.filter(|volume| !volumes::is_blank(volume)) else {
         return Ok(());
     };
     if volume.vm.is_some() {
@@ -29,14 +26,14 @@ pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPl
     // An unchanged volume is not read.
     check_not_lost(client, &format!("volumes/{name}")).await?;
     let subject = volume_subject(name);
-    let version = volume.data_version();
+    let version = volumes::data_version(&volume);
     let is_whole = |disk: &Disk| disk.indexes.keys().all(|segment| reusable_index(store, disk, *segment).is_some());
     let previous = store.find_version(&subject, &version).filter(|_| plan.is_incremental);
     let disk = match previous.and_then(|manifest| manifest.disks().next().cloned()).filter(is_whole) {
         Some(unchanged) => unchanged,
         None => Download::open(client, store, format!("volumes/{name}/chunks")).await?.disk(None).await?,
     };
-    let VolumeJson { size, iops, bandwidth, .. } = volume;
+    let view::Volume { size, iops, bandwidth, .. } = volume;
     let settings = SavedVolume {
         name: name.to_owned(),
         serial: name.to_owned(),
@@ -47,7 +44,7 @@ pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPl
     };
     let manifest = Manifest {
         created: now(),
-        identity: Some(volume.identity().to_owned()),
+        identity: Some(volumes::identity(&volume).to_owned()),
         owner: Some(volume.owner),
         volumes: vec![Volume { settings, disk, identity: None }],
         plan: Some(plan.key.to_owned()),
@@ -66,17 +63,17 @@ pub(super) async fn restore(
     replace: bool,
 ) -> Result<(), Failure> {
     let saved = manifest.detached_volume().ok_or(Failure::InvalidArguments("the backup is not of a volume"))?;
-    let is_saved = |old: &VolumeJson| manifest.identity.as_deref() == Some(old.identity());
-    match VolumeJson::read(client, name).await? {
+    let is_saved = |old: &view::Volume| manifest.identity.as_deref() == Some(volumes::identity(old));
+    match volumes::find(client, name).await? {
         None => create(client, &saved.settings, name, manifest.owner.as_deref()).await?,
-        Some(old) if (old.is_missing() || old.is_blank()) && (replace || is_saved(&old)) => {
+        Some(old) if (volumes::is_missing(&old) || volumes::is_blank(&old)) && (replace || is_saved(&old)) => {
             recreate(client, &old, &saved.settings).await?
         }
         // The restore that created it was interrupted.
-        Some(old) if old.is_blank() && manifest.owner.as_ref() == Some(&old.owner) => {}
+        Some(old) if volumes::is_blank(&old) && manifest.owner.as_ref() == Some(&old.owner) => {}
         Some(old) if replace => {
             if let Some(vm) = old.vm {
-                remove_bases(client, &VmJson::read(client, &vm.to_string()).await?).await;
+                remove_bases(client, &client.vm(vm).view().await?).await;
             }
         }
         Some(_) => {
@@ -86,8 +83,8 @@ pub(super) async fn restore(
         }
     }
     write_volume(client, store, &saved.disk, name).await?;
-    match VolumeJson::read(client, name).await? {
-        Some(VolumeJson { error: None, state, .. }) if state == "ready" => Ok(()),
+    match volumes::find(client, name).await? {
+        Some(view::Volume { error: None, state: view::VolumeState::Ready, .. }) => Ok(()),
         other => Err(Failure::Vm(format!(
             "volume '{name}' was not written: {}",
             other.and_then(|volume| volume.error).unwrap_or_default()
@@ -96,7 +93,7 @@ pub(super) async fn restore(
 }
 
 /// Puts a blank volume in the place of one that has no data.
-async fn recreate(client: &Cluster, old: &VolumeJson, saved: &SavedVolume) -> Result<(), Failure> {
+async fn recreate(client: &Cluster, old: &view::Volume, saved: &SavedVolume) -> Result<(), Failure> {
     let name = &old.name;
     if has_rules(client, RULES_VOLUME_LIFECYCLE).await? {
         let line = format!("name={name} data=restore size={}\n", size::print(old.size.max(saved.size)));
@@ -116,18 +113,20 @@ async fn create(client: &Cluster, settings: &SavedVolume, name: &str, owner: Opt
         size::print(settings.bandwidth)
     );
     if let Some(storage) = &settings.storage
-        && Object::read_if_exists(client, &format!("storage/{storage}"))
+        && client
+            .find::<view::Storage>(&format!("storage/{storage}"))
             .await?
-            .is_some_and(|status| status.get("health") == "healthy")
+            .is_some_and(|status| status.health == view::Health::Healthy)
     {
         line += &format!(" storage={}", quote(storage));
     }
     if let Some(owner) = owner
-        && Object::read_lines(client, "me").await?.get("role") == "admin"
-        && Object::read_if_exists(client, &format!("users/{owner}")).await?.is_some()
+        && client.me().await?.role == view::Role::Admin
+        && client.find::<view::User>(&format!("users/{owner}")).await?.is_some()
     {
         line += &format!(" owner={}", quote(owner));
     }
     Upload::open(client, "volumes/new").await?.send((line + "\n").as_bytes()).await?;
-    settle(client, &format!("volumes/{name}")).await.map(drop)
+    client.settle(&format!("volumes/{name}")).await?;
+    Ok(())
 }

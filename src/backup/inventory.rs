@@ -1,10 +1,7 @@
 //! The disks that the cluster has now, and their owners.
 
-use super::operation::parse_json;
-use super::vm_json::VmJson;
-use super::volume_json::VolumeJson;
-use super::{explained, read_if_exists};
-use blixard_client::Cluster;
+use super::{explained, read_if_exists, volumes};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, at};
 use blixard_text::Code;
 use std::collections::BTreeMap;
@@ -24,8 +21,8 @@ pub(super) enum Identity {
 /// It is empty for the commands that need no node.
 #[derive(Default)]
 pub(super) struct Inventory {
-    pub(super) vms: BTreeMap<Identity, VmJson>,
-    pub(super) volumes: BTreeMap<Identity, VolumeJson>,
+    pub(super) vms: BTreeMap<Identity, view::Vm>,
+    pub(super) volumes: BTreeMap<Identity, view::Volume>,
     /// These outlast their disks.
     changed_owners: BTreeMap<Identity, String>,
 }
@@ -35,11 +32,11 @@ impl Inventory {
         let mut inventory = Inventory::default();
         // An owner may just have been changed through another node.
         read_optional(client, "sync").await?;
-        for vm in read_list::<VmJson>(client, "vms/json").await? {
+        for vm in read_list::<view::Vm>(client, "vms").await? {
             inventory.vms.extend(vm.identity.clone().map(|identity| (Identity::Vm(identity), vm)));
         }
-        for volume in read_list::<VolumeJson>(client, "volumes/json").await? {
-            inventory.volumes.insert(Identity::Volume(volume.identity().to_owned()), volume);
+        for volume in read_list::<view::Volume>(client, "volumes").await? {
+            inventory.volumes.insert(Identity::Volume(volumes::identity(&volume).to_owned()), volume);
         }
         let owners = read_optional(client, "operations/owners").await?.unwrap_or_default();
         for (key, owner) in String::from_utf8_lossy(&owners).lines().filter_map(|line| line.split_once(' ')) {
@@ -63,17 +60,21 @@ impl Inventory {
     pub(super) fn named(&self, subject: &str) -> Option<&Identity> {
         match subject.strip_prefix("volume_") {
             Some(name) => Some(self.volumes.iter().find(|(_, volume)| volume.name == name)?.0),
-            None => Some(self.vms.iter().find(|(_, vm)| vm.subject() == subject)?.0),
+            None => Some(self.vms.iter().find(|(_, vm)| vm.label() == subject)?.0),
         }
     }
 
-    pub(super) fn missing_volumes_of(&self, vm: &VmJson) -> impl Iterator<Item = (&Identity, &VolumeJson)> {
-        self.volumes.iter().filter(|(_, volume)| volume.vm == Some(vm.id) && volume.is_missing())
+    pub(super) fn missing_volumes_of(&self, vm: &view::Vm) -> impl Iterator<Item = (&Identity, &view::Volume)> {
+        self.volumes.iter().filter(|(_, volume)| volume.vm == Some(vm.id) && volumes::is_missing(volume))
     }
 }
 
-async fn read_list<T: serde::de::DeserializeOwned>(client: &Cluster, path: &str) -> Result<Vec<T>, Failure> {
-    read_optional(client, path).await?.map_or(Ok(Vec::new()), |json| parse_json(path, &json))
+/// Empty in the cases of [`read_optional`].
+async fn read_list<T: serde::de::DeserializeOwned>(client: &Cluster, kind: &str) -> Result<Vec<T>, Failure> {
+    match client.list(kind).await {
+        Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Denied)) => Ok(Vec::new()),
+        listed => Ok(listed?),
+    }
 }
 
 /// An older release lacks some of the files, and a confined user may not read them.

@@ -24,17 +24,14 @@ mod source;
 mod store;
 mod upload;
 mod verify;
-mod vm_json;
-mod volume_json;
+mod vms;
+mod volumes;
 
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at, explained};
-use blixard_command::json::settle;
 use blixard_command::output::print_error as note;
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
-
-const INTERRUPTED: &str = "interrupted";
 
 /// Like [`explained`], but a signal ends the work.
 async fn interruptible<T>(
@@ -44,7 +41,7 @@ async fn interruptible<T>(
 ) -> Result<T, Failure> {
     tokio::select! {
         done = explained(client, work) => done,
-        () = signals.recv() => Err(Failure::Vm(INTERRUPTED.to_owned())),
+        () = signals.recv() => Err(Failure::Interrupted),
     }
 }
 

@@ -1,13 +1,13 @@
 //! The client's end of a backup or restore operation. Dropping it cancels the operation.
 
+use super::explained;
 use super::manifest::SavedVolume;
-use super::{explained, read};
-use blixard_client::Cluster;
+use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, at};
 use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
-use blixard_text::{attrs, kv};
+use blixard_text::attrs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -45,8 +45,7 @@ pub async fn is_supported(client: &Cluster) -> Result<bool, Failure> {
 }
 
 pub(super) async fn has_rules(client: &Cluster, wanted: u8) -> Result<bool, Failure> {
-    let version = read(client, "version").await?;
-    Ok(kv::value(&String::from_utf8_lossy(&version), "rules").and_then(|rules| rules.parse().ok()) >= Some(wanted))
+    Ok(client.read_fields::<view::Version>("version").await?.rules >= wanted)
 }
 
 pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {

@@ -7,8 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use blixard_client::Cluster;
-use blixard_command::json::Object;
+use blixard_client::{Cluster, view};
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, Selection};
 use blixard_engine_state::VmId;
 use blixard_engine_state::backup::{PlanReport, WARNINGS_MAX};
@@ -29,8 +28,7 @@ use super::retention::Retention;
 use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
 use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
 use super::verify::{list, list_originals, verify, verify_cluster};
-use super::vm_json::VmJson;
-use super::{detached, mount, note, prune, read_if_exists};
+use super::{detached, mount, note, prune, vms};
 use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::print;
 
@@ -91,7 +89,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         Action::List => {
             let store = Store::open(dir);
             // A spec has `env=` and the commands of checks, and a viewer has lost an owner's right to see them.
-            let shows_specs = Object::read_lines(client, "me").await?.get("role") != "viewer";
+            let shows_specs = client.me().await?.role != view::Role::Viewer;
             list(&store, &visible_backups(client, job, &store).await?, shows_specs)
         }
         Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
@@ -106,7 +104,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
 
 /// Saves one VM with the rights of the user who asks.
 async fn save_between_runs(client: &Cluster, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
-    let vm = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await?;
+    let vm = vms::within(client, id, SNAPSHOT_MINUTES_MAX, vms::is_idle).await?;
     check_has_disks(client, &vm).await?;
     let store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
     let catalog = Catalog::read(&store, Inventory::default())?;
@@ -121,17 +119,17 @@ async fn save_between_runs(client: &Cluster, job: &BackupJob, id: &str, last_run
     let Saved { backup, .. } = save(client, &store, vm, Some(plan)).await?;
     // Others may write to the directory while the temporary snapshot is merged.
     drop(store);
-    let _shown_in_its_status = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await;
+    let _shown_in_its_status = vms::within(client, id, SNAPSHOT_MINUTES_MAX, vms::is_idle).await;
     print(format!("{backup}\n").as_bytes())
 }
 
 /// The backup of a lost disk would be empty, and would make good ones expire.
-async fn check_has_disks(client: &Cluster, vm: &VmJson) -> Result<(), Failure> {
+async fn check_has_disks(client: &Cluster, vm: &view::Vm) -> Result<(), Failure> {
     if vm.disk_missing {
         return Err(Failure::Vm("its disk is missing".to_owned()));
     }
-    if vm.is_off() {
-        for directory in vm.disk_directories() {
+    if vms::is_off(vm) {
+        for directory in vms::disk_directories(vm) {
             check_not_lost(client, &directory).await?;
         }
     }
@@ -263,19 +261,19 @@ impl Run<'_> {
         let Run { client, store, .. } = self;
         let id = &vm.to_string();
         let attempt = || async {
-            let vm = VmJson::read(client, id).await?;
+            let vm = client.vm(id).view().await?;
             check_has_disks(client, &vm).await?;
             save(client, store, vm, Some(self.plan())).await
         };
         let saved = self.retrying(attempt).await;
-        if read_if_exists(client, &format!("vms/{id}/state")).await?.is_none_or(|state| state.trim() == "deleting") {
+        if client.vm(id).find().await?.is_none_or(|vm| vm.state == view::VmState::Deleting) {
             return Ok(());
         }
         report(&PlanReport::Saved { vm, error: saved.as_ref().err().map(Failure::to_string) })?;
         let Saved { backup, transfer, .. } = saved?;
         note(format!("saved {backup}: {} of {} chunks were new", transfer.fetched, transfer.chunks));
         // The merge of the previous snapshot counts as one of the VMs at once.
-        let _shown_in_its_status = VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, VmJson::is_idle).await;
+        let _shown_in_its_status = vms::within(client, id, SNAPSHOT_MINUTES_MAX, vms::is_idle).await;
         Ok(())
     }
 

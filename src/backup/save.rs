@@ -4,14 +4,12 @@ use super::download::{Download, Transfer};
 use super::manifest::{Manifest, Volume, backup_name, now, now_ms, parse_ms};
 use super::operation::{self, Operation, Subject};
 use super::store::{IfLocked, Store};
-use super::vm_json::VmJson;
-use super::{interruptible, note, read, request};
-use blixard_client::Cluster;
+use super::{interruptible, note, read, request, vms};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_command::json::Object;
 use blixard_command::output::print;
 use blixard_command::progress::with_spinner;
-use blixard_command::vm::{parse_vm, write};
+use blixard_command::text::parse_vm;
 use blixard_text::kv::KeyValues;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -56,7 +54,7 @@ pub async fn run(client: &Cluster, arguments: &Backup) -> Result<(), Failure> {
         let vm = &arguments.vm;
         return request::send(client, &path, &format!("vm={vm}\n"), &format!("backing up {vm}")).await;
     }
-    let vm = VmJson::read(client, &arguments.vm).await?;
+    let vm = client.vm(&arguments.vm).view().await?;
     let id = &vm.id.to_string();
     // This fails for a user who may not back up the VM, before the directory is created.
     read(client, &format!("vms/{id}/userdata")).await?;
@@ -84,7 +82,7 @@ pub async fn run(client: &Cluster, arguments: &Backup) -> Result<(), Failure> {
 pub(super) async fn save(
     client: &Cluster,
     store: &Store,
-    vm: VmJson,
+    vm: view::Vm,
     plan: Option<ByPlan<'_>>,
 ) -> Result<Saved, Failure> {
     let id = &vm.id.to_string();
@@ -107,11 +105,11 @@ pub(super) async fn save(
     let mut saved =
         Saved { backup: backup_name(label, &manifest.created), transfer: Transfer::default(), snapshot: None };
     // The cluster refuses the backup of volumes without a first disk, and says why.
-    if vm.spec.disk.is_some() && vm.state != "defined" || !vm.volumes.is_empty() {
+    if vm.spec.disk().is_some() && vm.state != view::VmState::Defined || !vm.volumes.is_empty() {
         let (snapshot, transfer) = save_disks(client, id, store, &mut manifest, plan).await?;
         saved.snapshot = Some(snapshot);
         saved.transfer = transfer;
-    } else if vm.spec.disk.is_some() {
+    } else if vm.spec.disk().is_some() {
         note(format!("VM {label} has never started, so it has no disk to save"));
     }
     store.add_manifest(&saved.backup, manifest, cluster_ms(client).await).map(|()| saved)
@@ -119,8 +117,8 @@ pub(super) async fn save(
 
 /// A confined user cannot read it, and has only the local clock.
 pub(super) async fn cluster_ms(client: &Cluster) -> u64 {
-    let clock = Object::read_lines(client, "clock").await.unwrap_or_default();
-    parse_ms(clock.get("newest_entry")).unwrap_or_else(now_ms)
+    let clock: view::Clock = client.read_fields("clock").await.unwrap_or_default();
+    parse_ms(&clock.newest_entry).unwrap_or_else(now_ms)
 }
 
 /// Copies the disks and the firmware state. Returns the name of the temporary snapshot.
@@ -133,9 +131,11 @@ async fn save_disks(
 ) -> Result<(String, Transfer), Failure> {
     let (operation, subject) = start(client, id, plan).await?;
     let snapshot = subject.snapshot.unwrap_or_default();
-    let vm =
-        VmJson::within(client, id, SNAPSHOT_MINUTES_MAX, |vm| vm.snapshot_state(&snapshot) != Some("taking")).await?;
-    if vm.snapshot_state(&snapshot) != Some("ready") {
+    let vm = vms::within(client, id, SNAPSHOT_MINUTES_MAX, |vm| {
+        vms::snapshot_state(vm, &snapshot) != Some(view::SnapshotState::Taking)
+    })
+    .await?;
+    if vms::snapshot_state(&vm, &snapshot) != Some(view::SnapshotState::Ready) {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
     }
     manifest.version = subject.version.filter(|_| plan.is_some_and(|plan| plan.name.is_some()));
@@ -162,14 +162,14 @@ async fn save_disks(
     let transfer = download.close();
     match operation {
         Some(operation) => operation.finish().await?,
-        None => write(client, id, "ctl", &format!("remove-snapshot name={snapshot}\n")).await?,
+        None => vms::control(client, id, &format!("remove-snapshot name={snapshot}\n")).await?,
     }
     Ok((snapshot, transfer))
 }
 
 async fn start(client: &Cluster, id: &str, plan: Option<ByPlan<'_>>) -> Result<(Option<Operation>, Subject), Failure> {
     // A plan retries instead, and so learns at once of a storage that is down.
-    let vm = VmJson::within(client, id, IDLE_MINUTES_MAX, |vm| vm.is_idle() || plan.is_some()).await?;
+    let vm = vms::within(client, id, IDLE_MINUTES_MAX, |vm| vms::is_idle(vm) || plan.is_some()).await?;
     if operation::is_supported(client).await? {
         let plan = [("plan", plan.and_then(|plan| plan.name))];
         let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &plan).await?;
@@ -178,13 +178,13 @@ async fn start(client: &Cluster, id: &str, plan: Option<ByPlan<'_>>) -> Result<(
     // Without operations, a backup that fails leaves its snapshot to the next one.
     remove_snapshots_of_backups(client, &vm).await?;
     let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
-    write(client, id, "ctl", &format!("snapshot name={name} origin=backup\n")).await?;
+    vms::control(client, id, &format!("snapshot name={name} origin=backup\n")).await?;
     Ok((None, Subject { snapshot: Some(name), ..Subject::default() }))
 }
 
 /// The snapshots that plans keep must not stand in the way of a replacement.
-pub(super) async fn remove_bases(client: &Cluster, vm: &VmJson) {
-    if vm.is_off()
+pub(super) async fn remove_bases(client: &Cluster, vm: &view::Vm) {
+    if vms::is_off(vm)
         && !vm.disk_missing
         && let Err(failure) = remove_snapshots_of_backups(client, vm).await
     {
@@ -192,18 +192,21 @@ pub(super) async fn remove_bases(client: &Cluster, vm: &VmJson) {
     }
 }
 
-async fn remove_snapshots_of_backups(client: &Cluster, vm: &VmJson) -> Result<(), Failure> {
+async fn remove_snapshots_of_backups(client: &Cluster, vm: &view::Vm) -> Result<(), Failure> {
     let id = &vm.id.to_string();
-    for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == "backup") {
-        write(client, id, "ctl", &format!("remove-snapshot name={}\n", left.name)).await?;
+    for left in vm.snapshots.iter().filter(|snapshot| snapshot.origin == view::SnapshotOrigin::Backup) {
+        vms::control(client, id, &format!("remove-snapshot name={}\n", left.name)).await?;
         await_removal(client, id, &left.name).await?;
     }
     Ok(())
 }
 
 async fn await_removal(client: &Cluster, id: &str, snapshot: &str) -> Result<(), Failure> {
-    let vm = VmJson::when(client, id, |vm| vm.snapshot_state(snapshot) != Some("removing") && vm.is_idle()).await?;
-    match vm.snapshot_state(snapshot) {
+    let vm = vms::when(client, id, |vm| {
+        vms::snapshot_state(vm, snapshot) != Some(view::SnapshotState::Removing) && vms::is_idle(vm)
+    })
+    .await?;
+    match vms::snapshot_state(&vm, snapshot) {
         None => Ok(()),
         Some(_) => Err(Failure::Vm(vm.disk_job_error.unwrap_or_default())),
     }

@@ -3,9 +3,9 @@
 use super::catalog::{Catalog, SavedDisk};
 use super::inventory::Identity;
 use super::manifest::{Manifest, Volume, now_ms, parse_ms};
-use super::note;
 use super::store::Store;
-use super::vm_json::VmJson;
+use super::{note, vms, volumes};
+use blixard_client::view;
 use blixard_command::failure::Failure;
 use blixard_text::duration;
 
@@ -35,7 +35,7 @@ impl<'a> Source<'a> {
         catalog: &'a Catalog,
         chosen: &'a SavedDisk,
         wanted: Wanted,
-        filled: Option<&VmJson>,
+        filled: Option<&view::Vm>,
     ) -> Result<Source<'a>, Failure> {
         let mut manifest = match &chosen.identity {
             _ if chosen.volume.is_none() => store.manifest(&chosen.backup)?,
@@ -58,7 +58,7 @@ impl<'a> Source<'a> {
     }
 
     /// Adds a volume that the VM had at its backup, if it still belongs with it.
-    fn add_saved(&mut self, index: usize, volume: &Volume, filled: Option<&VmJson>) -> Result<(), Failure> {
+    fn add_saved(&mut self, index: usize, volume: &Volume, filled: Option<&view::Vm>) -> Result<(), Failure> {
         let catalog = self.catalog;
         let name = &volume.settings.name;
         let serial = &volume.settings.serial;
@@ -69,12 +69,12 @@ impl<'a> Source<'a> {
         };
         let Some(vm) = filled else { return self.add(&saved.identity, serial) };
         match catalog.cluster.volumes.get(&saved.identity) {
-            Some(present) if present.is_missing() => {}
+            Some(present) if volumes::is_missing(present) => {}
             Some(_) => note(format!("volume '{name}' is not missing, so it is restored only with --replace")),
             // The cluster knows of this backup, so it knew the volume, which has been deleted.
             None if vm.last_backup.as_deref().and_then(parse_ms) >= Some(saved.rank.min(saved.created_ms)) => {}
             // It may be newer than the cluster's backup.
-            None if vm.lacks_disk() && vm.volumes.iter().all(|other| other.serial != *serial) => {
+            None if vms::lacks_disk(vm) && vm.volumes.iter().all(|other| other.serial != *serial) => {
                 self.add(&saved.identity, serial)?
             }
             None => {}
@@ -83,7 +83,7 @@ impl<'a> Source<'a> {
     }
 
     /// One volume without a backup must not hold up the others. The restore fails at its end instead.
-    fn add_missing(&mut self, vm: &VmJson) {
+    fn add_missing(&mut self, vm: &view::Vm) {
         for (identity, volume) in self.catalog.cluster.missing_volumes_of(vm).filter(|(_, volume)| volume.backup) {
             if let Some(attachment) = vm.volumes.iter().find(|attachment| attachment.name == volume.name) {
                 let _stays_missing = self.add(identity, &attachment.serial);

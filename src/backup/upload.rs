@@ -3,12 +3,12 @@
 use super::manifest::{Disk, Manifest, SavedVolume, Volume};
 use super::qcow2::Layout;
 use super::store::Store;
-use super::{note, read, settle};
-use blixard_client::Cluster;
+use super::{note, read};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, at};
-use blixard_command::json::Object;
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
+use blixard_text::one_line;
 use std::collections::BTreeMap;
 
 /// A write that fits in one message between nodes. Only `disk` splits larger ones.
@@ -38,10 +38,11 @@ pub(super) async fn write_disk(client: &Cluster, store: &Store, manifest: &Manif
     send_disk(Upload::open(client, &format!("vms/{id}/disk")).await?, store, disk).await?;
     // Another node may have the disk, and this one must have seen the write begin.
     read(client, "sync").await?;
-    settle(client, &format!("vms/{id}")).await?;
-    let status = Object::of_vm(client, id).await?;
-    if status.get("disk_write") != "done" {
-        return Err(Failure::Vm(format!("the disk was not written: {}", status.message("disk_write_error"))));
+    client.settle(&format!("vms/{id}")).await?;
+    let status = client.vm(id).view().await?;
+    if status.disk_write != Some(view::DiskWrite::Done) {
+        let error = status.disk_write_error.unwrap_or_default();
+        return Err(Failure::Vm(format!("the disk was not written: {}", one_line(&error))));
     }
     for (file, chunk) in [("efivars", &manifest.efivars), ("tpm", &manifest.tpm)] {
         let Some(chunk) = chunk else { continue };
@@ -76,10 +77,11 @@ pub(super) async fn write_volumes(
 /// The volume's status has the outcome.
 pub(super) async fn write_volume(client: &Cluster, store: &Store, disk: &Disk, name: &str) -> Result<(), Failure> {
     let directory = format!("volumes/{name}");
-    settle(client, &directory).await?;
+    client.settle(&directory).await?;
     send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
     read(client, "sync").await?;
-    settle(client, &directory).await.map(drop)
+    client.settle(&directory).await?;
+    Ok(())
 }
 
 /// Sends the disk as a qcow2 file and closes the upload. The node refuses a file that ends early.

@@ -69,6 +69,8 @@ pub enum Failure {
          'blixard cat events'"
     )]
     NoTerminal,
+    #[error("interrupted")]
+    Interrupted,
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
 }

@@ -4,9 +4,7 @@
 
 pub mod env_file;
 pub mod failure;
-pub mod json;
 pub mod output;
 pub mod progress;
 pub mod text;
-pub mod vm;
 pub mod warnings;

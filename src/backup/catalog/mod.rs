@@ -226,7 +226,7 @@ impl Catalog {
         let attached_to = self.cluster.volumes.get(disk).and_then(|volume| volume.vm);
         for (identity, vm) in &self.cluster.vms {
             if identity == disk || attached_to == Some(vm.id) {
-                subjects.insert(vm.subject());
+                subjects.insert(vm.label());
             }
         }
         subjects

@@ -6,14 +6,12 @@ use crate::catalog::{Catalog, SavedDisk};
 use crate::source::{Source, Wanted};
 use crate::store::{ChunkSet, Store};
 use crate::verify::verify_chunks;
-use crate::vm_json::VmJson;
-use crate::volume_json::VolumeJson;
-use crate::{detached, explained};
-use blixard_client::Cluster;
+use crate::{detached, explained, vms, volumes};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::progress::with_spinner;
-use blixard_command::vm::parse_name;
+use blixard_command::text::parse_name;
 
 pub(super) async fn restore(
     client: &Cluster,
@@ -25,14 +23,14 @@ pub(super) async fn restore(
 ) -> Result<(), Failure> {
     let cluster = &catalog.cluster;
     let is_copy = arguments.name.as_ref().is_some_and(|name| *name != chosen.subject);
-    let lacks_data = |vm: &&VmJson| vm.lacks_disk() || cluster.missing_volumes_of(vm).next().is_some();
+    let lacks_data = |vm: &&view::Vm| vms::lacks_disk(vm) || cluster.missing_volumes_of(vm).next().is_some();
     let filled = if is_copy || arguments.replace { None } else { cluster.vms.get(&chosen.identity).filter(lacks_data) };
     let mut source = Source::new(store, catalog, chosen, wanted, filled)?;
     if chosen.volume.is_some() {
         return restore_volume(client, store, arguments, &source).await;
     }
     if let Some(vm) = filled
-        && !vm.lacks_disk()
+        && !vms::lacks_disk(vm)
         && source.volumes.is_empty()
     {
         return check_has_volumes(client, &vm.id.to_string()).await;
@@ -49,9 +47,9 @@ pub(super) async fn restore(
 
 async fn check_has_volumes(client: &Cluster, id: &str) -> Result<(), Failure> {
     let mut names = Vec::new();
-    for attachment in VmJson::read(client, id).await?.volumes {
-        if let Ok(Some(volume)) = VolumeJson::read(client, &attachment.name).await
-            && (volume.is_missing() || volume.is_blank())
+    for attachment in client.vm(id).view().await?.volumes {
+        if let Ok(Some(volume)) = volumes::find(client, &attachment.name).await
+            && (volumes::is_missing(&volume) || volumes::is_blank(&volume))
         {
             names.push(volume.name);
         }

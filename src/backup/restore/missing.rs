@@ -7,8 +7,8 @@ use crate::inventory::{Identity, Inventory, find_loss};
 use crate::manifest::volume_subject;
 use crate::source::Wanted;
 use crate::store::Store;
-use crate::{INTERRUPTED, note};
-use blixard_client::Cluster;
+use crate::{note, vms, volumes};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use blixard_text::Code;
 use futures::{StreamExt, stream};
@@ -34,7 +34,7 @@ pub(super) async fn run(client: &Cluster, store: &Store, arguments: &RestoreVm) 
         let mut volumes = catalog.cluster.missing_volumes_of(vm);
         if vm.disk_missing && !has_backup {
             problems.insert(format!("vms/{}", vm.id), ChoiceError::NeverSaved.to_string());
-        } else if vm.lacks_disk() && has_backup {
+        } else if vms::lacks_disk(vm) && has_backup {
             record(&mut problems, format!("vms/{}", vm.id), restore_newest(&catalog, identity).await)?;
         } else if has_backup && volumes.any(|(volume, _)| catalog.has_data_of(volume)) {
             // If this fails, each volume is tried alone.
@@ -46,20 +46,20 @@ pub(super) async fn run(client: &Cluster, store: &Store, arguments: &RestoreVm) 
     for (identity, volume) in &catalog.cluster.volumes {
         let directory = format!("volumes/{}", volume.name);
         let subject = volume_subject(&volume.name);
-        if volume.is_missing() && !volume.backup {
+        if volumes::is_missing(volume) && !volume.backup {
             problems.insert(directory, "it has backup=no; put its files back, or delete it".to_owned());
-        } else if volume.is_missing() || (volume.is_blank() && catalog.has_data_of(identity)) {
+        } else if volumes::is_missing(volume) || (volumes::is_blank(volume) && catalog.has_data_of(identity)) {
             record(&mut problems, directory, restore_newest(&catalog, identity).await)?;
-        } else if volume.is_blank()
-            && (volume.has_inherited_identity() || catalog.disks().any(|disk| disk.subject == subject))
+        } else if volumes::is_blank(volume)
+            && (volumes::has_inherited_identity(volume) || catalog.disks().any(|disk| disk.subject == subject))
         {
             problems.insert(
                 directory,
                 format!("it has no data; if its restore was interrupted, repeat that with --backup {subject}"),
             );
-        } else if volume.state == "writing" {
+        } else if volume.state == view::VolumeState::Writing {
             problems.insert(directory, "it is being written; try again afterwards".to_owned());
-        } else if before.volumes.values().any(|old| old.name == volume.name && old.is_missing()) {
+        } else if before.volumes.values().any(|old| old.name == volume.name && volumes::is_missing(old)) {
             // It has come back with its VM.
             problems.remove(&directory);
         }
@@ -76,7 +76,7 @@ pub(super) async fn run(client: &Cluster, store: &Store, arguments: &RestoreVm) 
 fn record(problems: &mut Problems, directory: String, outcome: Result<(), Failure>) -> Result<(), Failure> {
     match outcome {
         Ok(()) => problems.remove(&directory),
-        Err(Failure::Vm(reason)) if reason == INTERRUPTED => return Err(Failure::Vm(reason)),
+        Err(Failure::Interrupted) => return Err(Failure::Interrupted),
         Err(failure) => problems.insert(directory, failure.to_string()),
     };
     Ok(())
@@ -85,8 +85,8 @@ fn record(problems: &mut Problems, directory: String, outcome: Result<(), Failur
 /// Checks the disks that are not known to be missing. A loss stays a problem only if the disk is in use.
 async fn find_losses(client: &Cluster) -> Result<Problems, Failure> {
     let cluster = Inventory::read(client).await?;
-    let vms = cluster.vms.values().filter(|vm| vm.spec.disk.is_some() && !vm.lacks_disk());
-    let volumes = cluster.volumes.values().filter(|volume| !volume.is_missing());
+    let vms = cluster.vms.values().filter(|vm| vm.spec.disk().is_some() && !vms::lacks_disk(vm));
+    let volumes = cluster.volumes.values().filter(|volume| !volumes::is_missing(volume));
     let directories = vms.map(|vm| format!("vms/{}", vm.id)).chain(volumes.map(|one| format!("volumes/{}", one.name)));
     let checks = stream::iter(directories).map(async |directory| (find_loss(client, &directory).await, directory));
     let mut checks = checks.buffer_unordered(CHECKS_AT_ONCE);

@@ -11,11 +11,10 @@ pub use arguments::RestoreVm;
 
 use crate::catalog::Catalog;
 use crate::inventory::{Identity, Inventory, find_loss};
-use crate::note;
 use crate::source::Wanted;
 use crate::store::Store;
 use crate::verify::{check, list};
-use crate::vm_json::VmJson;
+use crate::{note, vms};
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::text::{cat, quote_attribute};
@@ -94,7 +93,7 @@ pub(super) async fn restore_selected(
 }
 
 async fn has_lost_files(client: &Cluster, cluster: &Inventory, disk: &Identity) -> bool {
-    let mut directories = Vec::from_iter(cluster.vms.get(disk).into_iter().flat_map(VmJson::disk_directories));
+    let mut directories = Vec::from_iter(cluster.vms.get(disk).into_iter().flat_map(vms::disk_directories));
     directories.extend(cluster.volumes.get(disk).map(|volume| format!("volumes/{}", volume.name)));
     let mut has_lost = false;
     for directory in directories {

@@ -2,10 +2,10 @@
 
 use crate::manifest::Manifest;
 use crate::note;
-use blixard_client::Cluster;
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_command::json::Object;
 use blixard_text::{attrs, name};
+use serde::de::IgnoredAny;
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
 const OPTIONAL_OBJECTS: [(&str, &str); 4] =
@@ -71,7 +71,7 @@ impl RestoreSpec {
         }
         for (key, directory) in OPTIONAL_OBJECTS {
             let Some(value) = self.saved(key) else { continue };
-            if Object::read_if_exists(client, &format!("{directory}/{value}")).await?.is_none() {
+            if client.find::<IgnoredAny>(&format!("{directory}/{value}")).await?.is_none() {
                 note(format!("{key}={value} is left out: it was not found in this cluster"));
                 self.saved.retain(|(saved, _)| saved != key && (key, saved.as_str()) != ("pool", "ip"));
             }
@@ -84,10 +84,10 @@ impl RestoreSpec {
         let Some(image) = self.saved("image").filter(|_| self.saved("ejected").as_deref() != Some("yes")) else {
             return Ok(false);
         };
-        let status = Object::read_if_exists(client, &format!("images/{image}")).await?;
-        let is_same = |status: &Object| match &manifest.image_sha256 {
-            Some(hash) => status.text("sha256") == Some(hash.as_str()) && status.text("state") == Some("ready"),
-            None => status.value("virtual_size").is_null(),
+        let status = client.find(&format!("images/{image}")).await?;
+        let is_same = |status: &view::Image| match &manifest.image_sha256 {
+            Some(hash) => status.sha256.as_ref() == Some(hash) && status.state == view::ImageState::Ready,
+            None => status.virtual_size.is_none(),
         };
         let remedy = match (&manifest.image_sha256, &manifest.disk) {
             _ if status.as_ref().is_some_and(is_same) => return Ok(false),
@@ -110,11 +110,11 @@ impl RestoreSpec {
         if wanted.is_empty() {
             return Ok(());
         }
-        let vm = Object::of_vm(client, id).await?;
-        if vm.value("spec/secrets").as_array().is_none_or(|kept| kept.len() < wanted.len()) {
+        let vm = client.vm(id).view().await?;
+        if vm.spec.secrets().len() < wanted.len() {
             note(format!(
                 "a secret that is missing or not yours is left out; user '{}' can run: blixard set {id} secret={}",
-                vm.get("owner"),
+                vm.owner,
                 wanted.join(" secret=")
             ));
         }

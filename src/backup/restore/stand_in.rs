@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use blixard_client::Cluster;
+use blixard_client::{Cluster, view};
 use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_text::chunk_request::CHUNK_BYTES;
 
 use crate::qcow2::Layout;
-use crate::settle;
 use crate::upload::Upload;
 use blixard_command::failure::Failure;
-use blixard_command::json::Object;
 
 pub(super) fn name(is_container: bool) -> &'static str {
     if is_container { RESTORED_CONTAINER } else { "restored-disk" }
@@ -24,8 +22,8 @@ pub(super) async fn import(
 ) -> Result<&'static str, Failure> {
     let name = name(is_container);
     let directory = format!("images/{name}");
-    let status = Object::read_if_exists(client, &directory).await?;
-    if status.is_none_or(|status| status.get("state") == "failed") {
+    let status = client.find::<view::Image>(&directory).await?;
+    if status.is_none_or(|status| status.state == view::ImageState::Failed) {
         let image: Vec<u8> = if is_container {
             empty_container().map_err(Failure::Input)?
         } else {
@@ -36,13 +34,12 @@ pub(super) async fn import(
         *created = Some(name);
         Upload::open(client, &format!("{directory}/data")).await?.send(&image).await?;
     }
-    match settle(client, &directory).await?.as_str() {
-        "ready" => Ok(name),
-        _ => {
-            let status = Object::read(client, &directory).await?;
-            Err(Failure::Image { name: name.to_owned(), reason: status.get("error").to_owned() })
-        }
+    client.settle(&directory).await?;
+    let image: view::Image = client.view(&directory).await?;
+    if image.state != view::ImageState::Ready {
+        return Err(Failure::Image { name: name.to_owned(), reason: image.error.unwrap_or_default() });
     }
+    Ok(name)
 }
 
 /// A docker-save archive without layers.

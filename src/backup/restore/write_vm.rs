@@ -4,24 +4,25 @@ use super::arguments::RestoreVm;
 use super::spec::RestoreSpec;
 use super::stand_in;
 use crate::manifest::Manifest;
-use crate::operation::{self, Operation, parse_json};
+use crate::operation::{self, Operation};
 use crate::save::remove_bases;
 use crate::source::Source;
 use crate::store::{ChunkSet, Store};
 use crate::upload::{write_disk, write_userdata, write_volumes};
 use crate::verify::verify_chunks;
-use crate::vm_json::VmJson;
-use crate::{explained, interruptible, note, read, read_if_exists};
-use blixard_client::Cluster;
+use crate::{interruptible, note, read_if_exists, vms};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_command::json::Object;
 use blixard_command::progress::with_spinner;
-use blixard_command::vm::{self, write};
 use blixard_text::attrs::quote;
 use blixard_text::{Code, size};
 use blixard_util::signals::ShutdownSignals;
+use std::time::Duration;
+use tokio::time::timeout;
 
 const RESTORE_FILE: &str = "operations/restore";
+/// A node that is down deletes its VMs when it is back.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns its number.
 pub(super) async fn restore_vm(
@@ -55,17 +56,17 @@ pub(super) async fn restore_vm(
     };
     source.report(keeps_disk);
     if source.manifest.container && !keeps_disk {
-        note_other_image(&Object::of_vm(client, &id).await?, &source.manifest);
+        note_other_image(&client.vm(&id).view().await?, &source.manifest);
     }
     Ok(id)
 }
 
-fn note_other_image(vm: &Object, manifest: &Manifest) {
-    let image = vm.get("spec/image");
-    if vm.text("image_sha256") == manifest.image_sha256.as_deref() || image == stand_in::name(true) {
+fn note_other_image(vm: &view::Vm, manifest: &Manifest) {
+    let image = vm.spec.image();
+    if vm.image_sha256 == manifest.image_sha256 || image == stand_in::name(true) {
         return;
     }
-    if vm.text("first_image").is_some() {
+    if vm.first_image.is_some() {
         note(format!("the backup is of another image; the VM switches to '{image}' unless you set image= first"));
     } else {
         note(format!("the VM runs the image that is in the backup, although it has image={image}"));
@@ -115,7 +116,7 @@ impl Restore<'_> {
     }
 
     async fn remove_bases(&self, identity: Option<&str>) -> Result<(), Failure> {
-        let vms: Vec<VmJson> = parse_json("vms/json", &read(self.client, "vms/json").await?)?;
+        let vms = self.client.vms().await?;
         let same = vms.iter().find(|vm| identity.is_some() && vm.identity.as_deref() == identity);
         let target = same.or_else(|| vms.iter().find(|vm| vm.name.is_some() && vm.name == self.spec.name));
         if let Some(vm) = target {
@@ -190,7 +191,7 @@ impl Restore<'_> {
             let (operation, id) = self.new_vm().await.map_err(|failure| Failure::Vm(format!("{failure}; {advice}")))?;
             created.vm = Some(id.clone());
             if let Some(image) = later_image {
-                write(client, &id, "ctl", &format!("set image={}\n", quote(&image))).await?;
+                vms::control(client, &id, &format!("set image={}\n", quote(&image))).await?;
             }
             self.spec.note_dropped_secrets(client, &id).await?;
             let filling = interruptible(client, &mut signals, self.complete(operation, &id));
@@ -205,7 +206,7 @@ impl Restore<'_> {
     async fn new_vm(&self) -> Result<(Option<Operation>, String), Failure> {
         let spec = self.spec.line();
         if !self.has_operations {
-            return Ok((None, explained(self.client, vm::create(self.client, &spec)).await?));
+            return Ok((None, self.client.create("vms", &spec).await?));
         }
         let attributes = [
             ("spec", Some(spec.trim_end())),
@@ -229,7 +230,7 @@ impl Restore<'_> {
         match (operation, &self.spec.name) {
             (Some(operation), _) => self.finish(operation).await,
             // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
-            (None, Some(name)) => write(self.client, id, "ctl", &format!("set name={name}\n")).await,
+            (None, Some(name)) => vms::control(self.client, id, &format!("set name={name}\n")).await,
             (None, None) => Ok(()),
         }
     }
@@ -238,14 +239,17 @@ impl Restore<'_> {
 async fn roll_back(client: &Cluster, created: Created, failure: &Failure) -> Failure {
     if let Some(id) = created.vm {
         // The end of its operation deletes it too, and may have done so already.
-        let is_deleted = write(client, &id, "ctl", "delete\n").await.is_ok()
+        let is_deleted = vms::control(client, &id, "delete\n").await.is_ok()
             || matches!(read_if_exists(client, &format!("vms/{id}/state")).await, Ok(None));
         if !is_deleted {
             return Failure::Vm(format!(
                 "{failure}; the incomplete VM {id} may remain: remove it with 'blixard rm vms/{id}'"
             ));
         }
-        vm::until_deleted(client, [id]).await;
+        // It keeps its name, addresses and quota until it is gone.
+        if timeout(DELETE_TIMEOUT, with_spinner("deleting", client.vm(id).until_gone())).await.is_err() {
+            note("warning: the deletion continues in the background; see 'blixard list state=deleting'");
+        }
     }
     if let Some(image) = created.image {
         // An empty image that stays does no harm.
