@@ -39,10 +39,11 @@ impl Aliases {
     }
 
     /// Covers the shares that have appeared, and uncovers the places of those that have ended.
-    pub(super) fn update(&mut self) -> io::Result<()> {
+    pub(super) fn update(&mut self) {
         let mut text = Vec::new();
-        self.table.rewind()?;
-        self.table.read_to_end(&mut text)?;
+        if self.table.rewind().and_then(|()| self.table.read_to_end(&mut text)).is_err() {
+            return;
+        }
         let mut others = mountinfo::parse(&text);
         let own_device = (rustix::fs::major(self.device), rustix::fs::minor(self.device));
         others.retain(|mount| mount.fs_type == FS_TYPE && mount.device != own_device);
@@ -51,13 +52,17 @@ impl Aliases {
             let _gone_already = unmount(&path, UnmountFlags::DETACH);
         }
         for other in others {
-            let Some((own, second)) = self.common_directory(&other) else { continue };
-            let is_read_only = statvfs(&second)?.f_flag.contains(StatVfsMountFlags::RDONLY);
-            mount_bind(&own, &second)?;
-            if is_read_only {
-                mount_remount(&second, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
-            }
-            self.bound.push((other, second));
+            let _is_just_ending = self.cover(other);
+        }
+    }
+
+    fn cover(&mut self, other: Mount) -> io::Result<()> {
+        let Some((own, second)) = self.common_directory(&other) else { return Ok(()) };
+        let is_read_only = statvfs(&second)?.f_flag.contains(StatVfsMountFlags::RDONLY);
+        mount_bind(&own, &second)?;
+        self.bound.push((other, second.clone()));
+        if is_read_only {
+            mount_remount(&second, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
         }
         Ok(())
     }

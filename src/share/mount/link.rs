@@ -43,6 +43,8 @@ pub(super) struct State {
     pending: VecDeque<Recipient>,
     replies: HashMap<u64, Result<Reply, Errno>>,
     messages: u64,
+    /// The server has asked for the end.
+    pub(super) is_dismissed: bool,
     phase: Phase,
     /// The batches of invalidations that were taken, and those of them that the kernel has got.
     batches_taken: u64,
@@ -71,6 +73,7 @@ impl Link {
             pending: VecDeque::new(),
             replies: HashMap::new(),
             messages: 0,
+            is_dismissed: false,
             phase: Phase::Serving,
             batches_taken: 0,
             batches_done: 0,
@@ -139,6 +142,7 @@ impl Link {
                     self.on_answer.notify_all();
                 }
                 Message::Start(..) | Message::End => {
+                    state.is_dismissed = true;
                     state.phase = state.phase.max(Phase::Ending);
                     self.on_phase.notify_all();
                 }

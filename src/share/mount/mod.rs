@@ -64,7 +64,7 @@ pub struct Share {
     input: Option<BufReader<File>>,
     own_mount: Arc<OwnMount>,
     mount_point: Option<MountPoint>,
-    /// The connection has failed while the share was in use.
+    /// The guest's programs expect the share to return.
     is_lost: bool,
 }
 
@@ -116,11 +116,10 @@ impl Share {
     }
 
     fn keep_aliases(&self, mut aliases: Aliases) -> io::Result<()> {
-        aliases.update()?;
+        aliases.update();
         let own_mount = self.own_mount.clone();
         self.end_after(move || {
             aliases.wait_for_change();
-            // An update fails if the other share is just ending, which causes the next update.
             while own_mount.while_attached(|| aliases.update()).is_some() {
                 aliases.wait_for_change();
             }
@@ -201,6 +200,7 @@ impl Share {
     pub fn serve(mut self, mounted: Result<(), String>, before_end: impl FnOnce()) {
         let is_mounted = mounted.is_ok();
         if self.link.send(&[Request::Mounted(mounted)], Recipient::Nobody).is_err() || !is_mounted {
+            self.is_lost = self.mount_point.as_ref().is_some_and(|point| point.was_abandoned);
             return;
         }
         self.link.wait_while_serving();
@@ -209,7 +209,9 @@ impl Share {
         for id in unfinished {
             self.own_mount.write_back(id);
         }
-        self.is_lost = !self.link.drain();
+        // A guest that shuts down unmounts the share too, but its client will mount it again.
+        let will_return = self.spec.extras.is_kept && !self.link.state().is_dismissed;
+        self.is_lost = !self.link.drain() || will_return;
     }
 
     /// The share needs all its threads, so it ends with the first of them.

@@ -27,6 +27,8 @@ const COVERS_OWN: u32 = 0o1555;
 pub(super) struct MountPoint {
     pub(super) path: PathBuf,
     is_private: bool,
+    /// A lost share had left its guard or its seal, which a mount that fails must keep.
+    pub(super) was_abandoned: bool,
 }
 
 impl MountPoint {
@@ -44,6 +46,7 @@ impl MountPoint {
         if !spec.is_private && has_share(&path) {
             return Err(io::Error::other("another share is mounted there"));
         }
+        let was_abandoned = is_guarded(&path) || seal::exists(&path);
         // An earlier share may have left a guard, or a parent may have one.
         if !is_guarded(&path) {
             if is_invented(&path) {
@@ -55,7 +58,7 @@ impl MountPoint {
         if spec.extras.is_kept && !spec.is_read_only {
             let _has_no_attributes = seal::add(&path);
         }
-        Ok(MountPoint { path, is_private: spec.is_private })
+        Ok(MountPoint { path, is_private: spec.is_private, was_abandoned })
     }
 
     /// After a lost connection the guard stays, because the programs that write there expect the share to return.
@@ -67,7 +70,7 @@ impl MountPoint {
         if !is_clean_end || self.is_private {
             return;
         }
-        let _not_sealed = seal::remove(&self.path);
+        let _is_read_only = seal::remove(&self.path);
         if is_guarded(&self.path) && mode(&self.path) == Some(COVERS_OWN) {
             let _gone_already = unmount(&self.path, UnmountFlags::DETACH);
         }

@@ -23,10 +23,15 @@ pub(super) fn add(mount_point: &Path) -> Result<()> {
     fsync(&dir)
 }
 
-/// Fails with ENODATA if there is no seal.
+pub(super) fn exists(mount_point: &Path) -> bool {
+    open_covered(mount_point).is_ok_and(|dir| fgetxattr(&dir, MARK, &mut [0_u8; 1]).is_ok())
+}
+
 pub(super) fn remove(mount_point: &Path) -> Result<()> {
+    if !exists(mount_point) {
+        return Ok(());
+    }
     let dir = open_covered(mount_point)?;
-    fgetxattr(&dir, MARK, &mut [0_u8; 1])?;
     ioctl_setflags(&dir, ioctl_getflags(&dir)? - IFlags::IMMUTABLE)?;
     fremovexattr(&dir, MARK)?;
     fsync(&dir)

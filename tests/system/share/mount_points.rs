@@ -42,7 +42,9 @@ fn the_guests_own_directory_returns_only_after_a_clean_end() {
 fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
     let mut setup = Setup::new();
     setup.options.mount.extras.is_kept = true;
-    setup.mount("guest").cut();
+    let mut share = setup.mount("guest");
+    shell(&share.host, "umount ../guest");
+    share.await_end();
     let write_without_guard = "umount ../guest; touch ../guest/early || echo refused";
     let after_loss = shell(&setup.host(), write_without_guard);
     setup.mount("guest").end();
