@@ -174,14 +174,11 @@ impl ReadGrant {
     /// handle may have buffered that.
     pub(super) fn recheck(self, server: &Server, caller: &Caller) -> Result<(), Refusal> {
         let (state, file) = (server.state(), self.file);
-        let target = access_target(self.qid_path);
-        if let (FileContent::Call(_), AccessTarget::Vm(vm)) = (&file.content, target)
-            && state.vms.get(vm).is_none()
-        {
-            // The caller may be waiting for this very deletion.
+        if matches!(file.content, FileContent::Call(_)) && server.is_call_of_deleted_object(&state, self.qid_path) {
             return Ok(());
         }
         check_visible(&state, caller, self.qid_path)?;
+        let target = access_target(self.qid_path);
         let clearance = || match state.owner_of(target) {
             Some(_) => Reader::of(&state, caller).clearance_for(&state, target),
             None => Reader::of(&state, caller).clearance(self.is_owner.then_some(caller.user.as_str())),

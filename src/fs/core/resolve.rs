@@ -2,7 +2,7 @@
 
 use super::qid::{LINK, QidParts, ROOT};
 use super::server::Server;
-use super::table::{FileDef, KindTable, MemberScope, ObjectMeta, Subdirectory};
+use super::table::{FileContent, FileDef, KindTable, MemberScope, ObjectMeta, Subdirectory};
 use crate::access::confinement::check_visible;
 use blixard_engine_state::State;
 use blixard_fs_tree::{Caller, QidPath, gone};
@@ -26,6 +26,14 @@ pub(super) enum Resolved {
 }
 
 impl Server {
+    /// An open `call` outlasts its object, because the caller may be waiting for that very deletion.
+    pub(super) fn is_call_of_deleted_object(&self, state: &State, qid_path: QidPath) -> bool {
+        let parts = QidParts::unpack(qid_path);
+        let Some(kind) = self.layout().kind(parts.kind).filter(|_| parts.object != 0) else { return false };
+        let is_call = |file: &FileDef| file.number == parts.file && matches!(file.content, FileContent::Call(_));
+        kind.object_files.iter().any(is_call) && (kind.object)(state, parts.object).is_none()
+    }
+
     /// Resolves a qid path, as seen by this caller.
     pub(super) fn resolve(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<Resolved, Refusal> {
         check_visible(state, caller, qid_path)?;

@@ -120,7 +120,12 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
             ..base
         }
     };
-    Ok(match server.resolve(state, caller, qid_path)? {
+    let resolved = server.resolve(state, caller, qid_path);
+    if resolved.is_err() && server.is_call_of_deleted_object(state, qid_path) {
+        // cat(1) reads nothing without an fstat.
+        return Ok((Stat { kind: FileKind::Stream, mode: 0o444, nlink: 1, ..base }, None));
+    }
+    Ok(match resolved? {
         Resolved::Root => {
             let top_level = server.layout().kinds_in(None);
             let kinds =

@@ -49,7 +49,7 @@ struct State {
     /// Writes in progress that may move the cursor. Meanwhile no fetch starts and no fetched data is delivered, because
     /// data from the new position would be delivered again when the write is repeated.
     seeks_in_progress: usize,
-    /// A file of replies has had no write. A read-ahead would put its usage text before the first reply.
+    /// A file of replies has only its usage text or a refusal. The next write discards those, so no poll reads ahead.
     awaits_write: bool,
 }
 
@@ -166,10 +166,10 @@ impl ReadAhead {
         }
     }
 
-    fn expect_reply(&self) {
+    fn expect_reply(&self, was_refused: bool) {
         let mut state = self.state();
-        let is_first_write = std::mem::take(&mut state.awaits_write);
-        if matches!(&state.phase, Phase::Ready(Ok(data)) if data.is_empty() || is_first_write) {
+        let was_disposable = std::mem::replace(&mut state.awaits_write, was_refused);
+        if matches!(&state.phase, Phase::Ready(Ok(data)) if data.is_empty() || was_disposable) {
             state.phase = Phase::Idle;
         }
     }
@@ -271,7 +271,7 @@ impl SeekInProgress {
 
     fn finish(self, data: Bytes, written: Result<usize, Refusal>) -> Result<usize, Refusal> {
         if self.0.kind == BlockingKind::Reply {
-            self.0.expect_reply();
+            self.0.expect_reply(written.is_err());
             return written;
         }
         written.inspect(|_| self.0.cursor_moved(data))

@@ -216,7 +216,11 @@ impl RemoteFile {
                 let file = self.current().file.clone();
                 match file.read_stream(0, count, None).await.map_err(RemoteError::Client) {
                     Err(error) if error.is_connection_loss() && self.is_in_another_start(&session).await => {}
-                    read => return read.map_err(|error| error.into_refusal(RequestEffect::ReadOnly)),
+                    Ok(data) if !data.is_empty() => return Ok(data),
+                    end => {
+                        *self.snapshot_call.lock() = None;
+                        return end.map_err(|error| error.into_refusal(RequestEffect::ReadOnly));
+                    }
                 }
                 Bytes::from_static(b"done\n")
             }

@@ -1,6 +1,7 @@
 //! Verbs that wait for their VM: until it has woken, or for a deletion until it has stopped.
 
 use crate::machine::transaction::Transaction;
+use crate::operation::admit::check_not_read;
 use crate::vm::device::DeviceVerb;
 use crate::{ActualState, CallId, DesiredState, OperationKind, State, Vm, VmId, VmVerb};
 use blixard_text::Refusal;
@@ -17,6 +18,8 @@ pub(super) struct Deferred {
     pub(super) user: String,
     pub(super) call: Option<CallId>,
     requested_ms: u64,
+    /// A verb wakes its VM only once, because an expiry may stop that again at once.
+    pub(super) has_woken: bool,
 }
 
 impl Deferred {
@@ -24,15 +27,17 @@ impl Deferred {
         matches!(self.verb, VmVerb::Delete | VmVerb::DeleteWithVolumes)
     }
 
-    pub(super) fn is_due(&self, vm: &Vm, now_ms: u64) -> bool {
+    pub(super) fn is_due(&self, state: &State, vm: &Vm) -> bool {
         if self.is_deletion() {
             let is_stopping = vm.is_active() && vm.desired == DesiredState::Stopped;
-            return !is_stopping && !vm.operations.has(OperationKind::MoveStorage);
+            return !is_stopping
+                && !vm.operations.has(OperationKind::MoveStorage)
+                && check_not_read(state, vm, None).is_ok();
         }
-        if now_ms >= self.requested_ms.saturating_add(WAKE_TIMEOUT_MS) {
+        if state.now().millis() >= self.requested_ms.saturating_add(WAKE_TIMEOUT_MS) {
             return true;
         }
-        if vm.is_falling_asleep() || vm.is_waking() {
+        if vm.is_falling_asleep() || vm.is_resuming() {
             return false;
         }
         // The layers of the sleep are merged away next, which only a stop need not wait for.
@@ -64,7 +69,13 @@ pub(crate) fn defer(tx: &mut Transaction<'_>, vm: &Vm, verb: VmVerb) -> Result<(
         let vm = vm.display_name();
         return Err(Refusal::busy(format!("{vm} is busy: {QUEUE_MAX} verbs wait for it to wake; wait, or kill it")));
     }
-    let deferred = Deferred { verb, user: tx.user().to_owned(), call: tx.cx.call, requested_ms: tx.cx.now.millis() };
+    let deferred = Deferred {
+        verb,
+        user: tx.user().to_owned(),
+        call: tx.cx.call,
+        requested_ms: tx.cx.now.millis(),
+        has_woken: false,
+    };
     tx.state.calls.deferred.entry(vm.id).or_default().push(deferred);
     Ok(())
 }
@@ -81,18 +92,36 @@ pub(crate) fn check_no_deletion(state: &State, vm: &Vm) -> Result<(), Refusal> {
     Err(Refusal::busy(format!("{vm} is busy: it is deleted once it has stopped; 'set protect=yes' keeps it")))
 }
 
+/// Refuses a change that would overtake a verb which was accepted before it.
+pub(crate) fn check_nothing_deferred(state: &State, vm: &Vm) -> Result<(), Refusal> {
+    check_no_deletion(state, vm)?;
+    if queue(state, vm.id).is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::busy(format!("{} is busy: it is waking for an earlier verb; wait for that", vm.display_name())))
+}
+
+pub(crate) fn not_flushed(vm: &Vm) -> Refusal {
+    Refusal::busy(format!(
+        "{} is busy: it cannot wake to flush its volumes; 'start' says why, and 'kill' gives up its unwritten data",
+        vm.display_name()
+    ))
+}
+
 /// Keeps a new verb in order with those that wait. Returns true if it has been deferred too.
 pub(crate) fn line_up(tx: &mut Transaction<'_>, vm: &Vm, verb: &VmVerb) -> Result<bool, Refusal> {
     match verb {
         VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill | VmVerb::Suspend | VmVerb::ForceDelete { .. } => {
             let starts = |waiting: &Deferred| matches!(waiting.verb, VmVerb::Start | VmVerb::Resume | VmVerb::Restart);
-            cancel(tx, vm, starts, "was stopped first");
+            cancel(tx, vm, starts, "was stopped first")?;
         }
         VmVerb::Set { changes, .. } if changes.protect == Some(true) => {
-            cancel(tx, vm, Deferred::is_deletion, "was protected first");
+            cancel(tx, vm, Deferred::is_deletion, "was protected first")?;
         }
-        VmVerb::Device(DeviceVerb::Detach { .. }) => {}
-        _ => check_no_deletion(tx.state, vm)?,
+        // It rescues a volume from a deletion.
+        VmVerb::Device(DeviceVerb::Detach { .. }) if pending_deletion(tx.state, vm.id).is_some() => {}
+        VmVerb::Start | VmVerb::Resume => check_no_deletion(tx.state, vm)?,
+        _ => check_nothing_deferred(tx.state, vm)?,
     }
     let halts = |waiting: &Deferred| matches!(waiting.verb, VmVerb::Stop { .. } | VmVerb::Pause);
     if matches!(verb, VmVerb::Start | VmVerb::Resume) && queue(tx.state, vm.id).iter().any(halts) {
@@ -102,9 +131,17 @@ pub(crate) fn line_up(tx: &mut Transaction<'_>, vm: &Vm, verb: &VmVerb) -> Resul
     Ok(false)
 }
 
-fn cancel(tx: &mut Transaction<'_>, vm: &Vm, is_cancelled: impl Fn(&Deferred) -> bool, reason: &str) {
-    let Some(mut queue) = tx.state.calls.deferred.get(&vm.id).cloned() else { return };
+fn cancel(
+    tx: &mut Transaction<'_>,
+    vm: &Vm,
+    is_cancelled: impl Fn(&Deferred) -> bool,
+    reason: &str,
+) -> Result<(), Refusal> {
+    let Some(mut queue) = tx.state.calls.deferred.get(&vm.id).cloned() else { return Ok(()) };
     for cancelled in queue.extract_if(.., |waiting| is_cancelled(waiting)) {
+        if cancelled.call.is_some() && cancelled.call == tx.cx.call {
+            return Err(Refusal::invalid("invalid verb: it cancels an earlier line of the same write"));
+        }
         if let Some(id) = cancelled.call
             && let Some(mut call) = tx.state.calls.unfinished(id)
         {
@@ -114,4 +151,5 @@ fn cancel(tx: &mut Transaction<'_>, vm: &Vm, is_cancelled: impl Fn(&Deferred) ->
     }
     set_queue(tx.state, vm.id, queue);
     tx.cx.changed_vms.insert(vm.id);
+    Ok(())
 }

@@ -39,10 +39,6 @@ impl Judge<'_> {
             Goal::Drained(node) => self.drained(node, false),
             Goal::NodeRemoved(node) => self.drained(node, true),
             Goal::Run(plan, task, run) => self.run(plan, task, run),
-            Goal::Same(call) => match self.state.calls.get(call).ok_or_else(forgotten)?.outcome() {
-                Some(outcome) => outcome.map(|()| Progress::Reached),
-                None => Ok(Progress::Pending),
-            },
         }
     }
 
@@ -231,7 +227,7 @@ fn check_starting(vm: &Vm) -> Result<(), Refusal> {
         failed(vm, what, vm.error.as_deref())?;
     }
     if vm.desired == DesiredState::Stopped {
-        if vm.check_not_failed_clone().is_err() {
+        if vm.volume.is_unfinished_clone && !vm.operations.has(OperationKind::Clone) {
             failed(vm, "has no disk", vm.error.as_deref())?;
         }
         overtaken(vm, "was stopped first")?;

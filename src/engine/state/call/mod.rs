@@ -11,20 +11,30 @@ pub(crate) mod run;
 mod settle;
 mod stall;
 mod table;
+mod wake;
 
 pub use table::Calls;
 
 use crate::backup::Task;
+use crate::event::truncate_message;
+use crate::vm::ERROR_BYTES_MAX;
 use crate::vm::device::Plug;
-use crate::{CallId, NodeId, OperationId, PlanId, SnapshotId, VmId, VolumeId};
+use crate::{NodeId, OperationId, PlanId, SnapshotId, VmId, VolumeId};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+
+/// The lines of one write. It bounds the goals of a call.
+pub(crate) const VERBS_MAX: usize = 256;
+/// Further warnings of one call are dropped. Its object's status has them.
+const WARNINGS_BYTES_MAX: usize = 3 << 10;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// They are only appended, so a reader can follow them.
     pub notes: Vec<Note>,
+    /// The number of its lines.
+    pub(crate) verbs: usize,
     /// The call has ended when none is left.
     goals: Vec<Goal>,
     /// That of the first goal to fail. ETIMEDOUT means that the outcome is unknown.
@@ -59,8 +69,6 @@ enum Goal {
     NodeRemoved(NodeId),
     /// The run with this id has ended.
     Run(PlanId, Task, u64),
-    /// A line repeats the `id=` of a line of this call.
-    Same(CallId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +113,6 @@ enum Watched {
     Volume(VolumeId),
     Node(NodeId),
     Plan(PlanId),
-    Call(CallId),
     Vm(VmId),
 }
 
@@ -116,12 +123,15 @@ impl Goal {
             Goal::Merged(volume, ..) | Goal::Found(volume) => Watched::Volume(volume),
             Goal::Drained(node) | Goal::NodeRemoved(node) => Watched::Node(node),
             Goal::Run(plan, ..) => Watched::Plan(plan),
-            Goal::Same(call) => Watched::Call(call),
         }
     }
 }
 
 impl Call {
+    pub(crate) fn new(verbs: usize) -> Call {
+        Call { verbs, ..Call::default() }
+    }
+
     /// None while it has work left.
     pub fn outcome(&self) -> Option<Result<(), Refusal>> {
         if !self.goals.is_empty() {
@@ -150,7 +160,10 @@ impl Call {
     }
 
     fn warn(&mut self, message: String) {
-        self.note(Note::Warning(message.into()));
+        let sizes = self.notes.iter().map(|note| if let Note::Warning(text) = note { text.len() } else { 0 });
+        if sizes.sum::<usize>() < WARNINGS_BYTES_MAX {
+            self.note(Note::Warning(truncate_message(&message, ERROR_BYTES_MAX)));
+        }
     }
 
     fn fail(&mut self, failure: Refusal) {

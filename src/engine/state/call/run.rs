@@ -1,14 +1,14 @@
 //! Runs the verbs of a call, and deferred verbs when they are due.
 
-use super::deferred::{Deferred, check_no_deletion, defer, queue, set_queue};
+use super::deferred::{Deferred, defer, not_flushed, queue, set_queue};
 use super::settle::{advance, settle_calls};
-use super::{Call, Goal, Note, VmGoal, goals};
+use super::{Call, Goal, Note, VmGoal, forgotten, goals, wake};
 use crate::machine::transaction::Transaction;
 use crate::vm::lifecycle::store_vm;
 use crate::vm::sleep;
 use crate::volume::named::settle::settle_volumes;
 use crate::{CallId, Command, Conditions, EventKind, Principal, Reply, Vm, VmId, VmVerb};
-use blixard_text::{Code, Refusal};
+use blixard_text::Refusal;
 
 /// Checks a command's permissions, and calls its handler.
 pub(crate) type Dispatch = fn(&mut Transaction<'_>, &Command) -> Result<Reply, Refusal>;
@@ -21,7 +21,7 @@ impl Call {
         command: &Command,
         dispatch: Dispatch,
     ) -> Result<Reply, Refusal> {
-        let Command::Vm { vm: id, verb, .. } = command else {
+        let Command::Vm { vm: id, verb, conditions } = command else {
             let reply = dispatch(tx, command)?;
             self.follow(tx, command, &reply);
             return Ok(reply);
@@ -30,14 +30,13 @@ impl Call {
         let own_verbs =
             |tx: &Transaction<'_>| queue(tx.state, *id).iter().filter(|waiting| waiting.call == tx.cx.call).count();
         let deferred_before = own_verbs(tx);
-        let reply = match vm.filter(|vm| may_need_wake(vm, verb)) {
-            // EBUSY comes after the checks of rights and of input, so no mistake wakes the VM.
-            Some(vm) if rehearse(tx, command, dispatch).is_err_and(|refusal| refusal.code == Code::Busy) => {
-                check_no_deletion(tx.state, &vm)?;
-                if vm.is_asleep() {
-                    vm.check_wake(tx.state)?;
-                }
+        let reply = match vm {
+            Some(vm) if wake::must_wait(tx, &vm, verb, |tx| dispatch(tx, command))? => {
                 defer(tx, &vm, verb.clone())?;
+                if conditions.version.is_some() {
+                    // A second verb with the same `version=` must be refused.
+                    store_vm(tx, Vm::clone(&vm), EventKind::Set);
+                }
                 Reply::Done
             }
             _ => dispatch(tx, command)?,
@@ -50,11 +49,16 @@ impl Call {
         Ok(reply)
     }
 
-    /// Notes a command that repeats the `id=` of an earlier write.
+    /// Notes a command that repeats the `id=` of an earlier write, which had other lines.
     pub(crate) fn repeat(&mut self, tx: &Transaction<'_>, earlier: Option<CallId>, reply: &Reply) {
         match earlier {
             Some(_) if earlier == tx.cx.call => {}
-            Some(id) => self.expect(Goal::Same(id)),
+            Some(id) => match tx.state.calls.get(id).map(Call::outcome) {
+                Some(Some(Ok(()))) => {}
+                // A failure may be that of another line.
+                Some(_) => self.fail(Refusal::timed_out("its id= is that of another write; repeat that as it was")),
+                None => self.fail(forgotten()),
+            },
             None => self.fail(Refusal::timed_out("its id= was first written to ctl, which records no outcome")),
         }
         if let Reply::Created(vm) = reply {
@@ -64,13 +68,6 @@ impl Call {
 
     /// Stores it after its last command.
     pub(crate) fn finish(mut self, tx: &mut Transaction<'_>, id: CallId) {
-        for goal in self.goals.clone() {
-            if let Goal::Same(earlier) = goal
-                && let Some(earlier) = tx.state.calls.get(earlier)
-            {
-                earlier.notes.iter().for_each(|note| self.note(note.clone()));
-            }
-        }
         advance(tx, id, &mut self, None);
         tx.state.calls.add(id, self);
     }
@@ -91,28 +88,6 @@ impl Call {
     }
 }
 
-/// True if a sleep could be all that keeps the VM from taking the verb.
-fn may_need_wake(vm: &Vm, verb: &VmVerb) -> bool {
-    let has_other_work = vm.is_asleep() && !vm.operations.is_empty();
-    if has_other_work || !vm.is_in_sleep() && !vm.is_finishing_resume() {
-        return false;
-    }
-    match verb {
-        VmVerb::Start | VmVerb::Resume | VmVerb::Restart | VmVerb::Pause => true,
-        VmVerb::Revert { .. } | VmVerb::SnapshotMemory { .. } | VmVerb::Device(_) => true,
-        VmVerb::Set { changes, .. } => changes.mac.is_none(),
-        // A VM that is fully asleep takes these as it is.
-        VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.is_asleep(),
-        _ => false,
-    }
-}
-
-/// Tries a command on a copy of the state, because a refusal may leave a state half changed.
-fn rehearse(tx: &Transaction<'_>, command: &Command, dispatch: Dispatch) -> Result<Reply, Refusal> {
-    let mut state = tx.state.clone();
-    dispatch(&mut Transaction { state: &mut state, cx: &mut tx.cx.scratch(), by: tx.by, jobs_changed: 0 }, command)
-}
-
 /// Judges the calls that this command may have decided.
 pub(crate) fn after_command(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
     // A report that was outdated decides nothing.
@@ -127,9 +102,11 @@ pub(crate) fn settle(tx: &mut Transaction<'_>, dispatch: Dispatch) -> bool {
             set_queue(tx.state, *id, Vec::new());
             continue;
         };
-        if vm.is_asleep() && !first.is_deletion() && wake(tx, &vm) {
+        if vm.is_asleep() && !first.is_deletion() && !first.has_woken {
+            set_queue(tx.state, *id, [&[Deferred { has_woken: true, ..first.clone() }], rest].concat());
+            let _in_its_status = sleep::wake(tx, Vm::clone(&vm));
             has_changed = true;
-        } else if first.is_due(&vm, tx.cx.now.millis()) {
+        } else if first.is_due(tx.state, &vm) {
             // The verb must not line up behind those that came after it.
             set_queue(tx.state, *id, Vec::new());
             run_deferred(tx, &vm, first, dispatch);
@@ -142,16 +119,16 @@ pub(crate) fn settle(tx: &mut Transaction<'_>, dispatch: Dispatch) -> bool {
     has_changed
 }
 
-fn wake(tx: &mut Transaction<'_>, vm: &Vm) -> bool {
-    sleep::wake(tx, vm.clone()).is_ok() && tx.state.vms.get(vm.id).is_some_and(|vm| !vm.is_asleep())
-}
-
 fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispatch: Dispatch) {
     let by = Principal::User(deferred.user.clone());
     let tx = &mut Transaction { state: outer.state, cx: outer.cx, by: &by, jobs_changed: outer.jobs_changed };
     let command = Command::Vm { vm: vm.id, verb: deferred.verb.clone(), conditions: Conditions::default() };
     tx.cx.actor = Some(deferred.user.as_str().into());
-    let outcome = rehearse(tx, &command, dispatch).and_then(|_| dispatch(tx, &command));
+    let outcome = if deferred.is_deletion() && vm.has_suspended_memory() {
+        Err(not_flushed(vm))
+    } else {
+        tx.rehearse(|tx| dispatch(tx, &command)).and_then(|_| dispatch(tx, &command))
+    };
     tx.cx.actor = None;
     if let Err(refusal) = &outcome {
         record_failure(tx, vm.id, refusal);

@@ -47,11 +47,6 @@ impl State {
             Goal::Merged(volume, ..) | Goal::Found(volume) => self.stall_of_volume(self.volumes.get(*volume)?),
             Goal::Drained(node) | Goal::NodeRemoved(node) => self.stall_of_drain(self.nodes.get(*node)?),
             Goal::Run(plan, ..) => self.stall_of_node(Some(self.nodes.named(&self.plans.get(*plan)?.spec.node)?.id)),
-            // Only one level is followed, because a user can chain any number of calls.
-            Goal::Same(call) => {
-                let goals = self.calls.get(*call)?.goals.iter();
-                goals.filter(|goal| !matches!(goal, Goal::Same(_))).find_map(|goal| self.stall_of_goal(goal))
-            }
         }
     }
 

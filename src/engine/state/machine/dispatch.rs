@@ -101,13 +101,27 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
 
 fn run_call(tx: &mut Transaction<'_>, verbs: &[Command]) -> Result<Vec<Reply>, Refusal> {
     check_rules(tx, &Command::Call)?;
+    if verbs.len() > call::VERBS_MAX {
+        return Err(Refusal::invalid(format!("invalid call: one write may have {} verbs", call::VERBS_MAX)));
+    }
+    if let Some(earlier) = repeated_call(tx, verbs) {
+        return Ok([run_each(tx, verbs, None)?, vec![Reply::Created(earlier.0)]].concat());
+    }
     let id = CallId(tx.cx.seq);
     tx.cx.call = Some(id);
-    let mut call = Call::default();
+    let mut call = Call::new(verbs.len());
     let mut replies = run_each(tx, verbs, Some(&mut call))?;
     call.finish(tx, id);
     replies.push(Reply::Created(id.0));
     Ok(replies)
+}
+
+/// The earlier call that all of these verbs have their keys from.
+fn repeated_call(tx: &Transaction<'_>, verbs: &[Command]) -> Option<CallId> {
+    let call_of = |verb: &Command| tx.state.idempotency_keys.call(tx.user(), verb.idempotency_key()?);
+    let first = call_of(verbs.first()?)?;
+    let is_recorded = tx.state.calls.get(first).is_some_and(|call| call.verbs == verbs.len());
+    (is_recorded && verbs.iter().all(|verb| call_of(verb) == Some(first))).then_some(first)
 }
 
 fn run_each(

@@ -33,6 +33,12 @@ impl<'t> Transaction<'t> {
         Moment { seq: self.cx.seq, now: self.cx.now, has_volumes: self.state.rules() >= RULES_VOLUMES }
     }
 
+    /// Tries something on a copy of the state, because a refusal may leave a state half changed.
+    pub(crate) fn rehearse<T>(&self, attempt: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
+        let mut state = self.state.clone();
+        attempt(&mut Transaction { state: &mut state, cx: &mut self.cx.scratch(), by: self.by, jobs_changed: 0 })
+    }
+
     pub(crate) fn has_volume_lifecycle(&self) -> bool {
         self.state.rules() >= RULES_VOLUME_LIFECYCLE
     }

@@ -141,11 +141,12 @@ impl Vm {
 
     /// After `set`, the larger of the current and the next size counts, because it can restart at any time.
     pub(crate) fn running_usage(&self) -> Usage {
+        // A restart needs no quota, so a larger size for the next boot counts too.
         let size = self.size_at_start();
         Usage {
             vms: 1,
-            cpus: size.cpus.max(self.run.allocated_cpus.into()),
-            memory_bytes: size.memory_bytes.max(self.run.allocated_bytes),
+            cpus: size.cpus.max(self.spec.cpus.max(self.run.allocated_cpus).into()),
+            memory_bytes: size.memory_bytes.max(self.spec.memory_bytes).max(self.run.allocated_bytes),
             disk_bytes: self.spec.disk_bytes.unwrap_or_default().saturating_add(self.volume.snapshot_bytes()),
             ..Usage::default()
         }

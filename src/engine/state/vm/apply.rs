@@ -86,7 +86,7 @@ pub(crate) fn vm_verb(
         change = VmTransition::Changed(if vm.is_active() { EventKind::Stopping } else { EventKind::Stopped });
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
-        vm.check_change_fits_memory(tx.state)?;
+        vm.fit_change_to_memory(tx.state.rules())?;
     }
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     check_quota(tx.state, &vm, needed)?;

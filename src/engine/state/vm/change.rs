@@ -8,7 +8,7 @@ use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::TreeAccess;
 use crate::backup::owners::record_new_owner;
-use crate::call::deferred::check_no_deletion;
+use crate::call::deferred::check_nothing_deferred;
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
@@ -69,7 +69,7 @@ pub(crate) fn redefine(
     owner: Option<&str>,
 ) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Vm(old.id), Permission::Control, format_args!("vm {}", old.id))?;
-    check_no_deletion(tx.state, old)?;
+    check_nothing_deferred(tx.state, old)?;
     // An admin who adds a line may not know that a user has a VM of that name.
     let is_of_admin = tx.state.may(&old.owner, AccessTarget::Cluster, Permission::Administer);
     if owner.is_none() && *old.owner != *tx.user() && !is_of_admin {
@@ -96,7 +96,7 @@ pub(crate) fn redefine(
     check_no_cycle(tx.state, vm.id, old.name.as_deref(), &spec)?;
     vm.set(old.name.clone(), spec)?;
     vm.forget_revoked_secrets(tx.state);
-    vm.check_change_fits_memory(tx.state)?;
+    vm.fit_change_to_memory(tx.state.rules())?;
     if vm.spec.expires_ms != old.spec.expires_ms {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
     }

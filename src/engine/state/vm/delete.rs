@@ -1,7 +1,7 @@
 //! The verb `delete`.
 
 use super::VmTransition;
-use crate::call::deferred::{check_no_deletion, defer, pending_deletion};
+use crate::call::deferred::{check_no_deletion, defer, not_flushed, pending_deletion};
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
 use crate::volume::named::attach::{check_volumes_deletable, delete_with_all_volumes, delete_with_volumes};
@@ -40,6 +40,9 @@ pub(super) fn force(tx: &mut Transaction<'_>, vm: &mut Vm, with_volumes: bool) -
     if !leaves_volumes {
         vm.kill()?;
     } else if vm.is_in_sleep() {
+        if vm.is_asleep() {
+            vm.check_wake(tx.state).map_err(|_| not_flushed(vm))?;
+        }
         defer(tx, vm, VmVerb::Stop { grace_ms: Some(FLUSH_GRACE_MS) })?;
     } else {
         vm.stop(FLUSH_GRACE_MS)?;

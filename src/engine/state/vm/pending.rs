@@ -2,7 +2,7 @@
 //! the values that it was saved with.
 
 use crate::rules::RULES_CALLS;
-use crate::{Allocation, State, Vm, VmSpec};
+use crate::{Allocation, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -23,28 +23,32 @@ impl Vm {
 
     /// The spec that its saved memory needs, if that is no longer its own.
     pub(crate) fn resuming_spec(&self) -> Option<Arc<VmSpec>> {
-        let saved = &self.resume.as_ref().filter(|_| self.has_suspended_memory())?.memory.spec;
+        let saved = &self.resume.as_ref().filter(|resume| resume.memory.has_older_spec)?.memory.spec;
         let spec = self.with_settings_of(saved);
         spec.pending_changes(&self.spec, RULES_CALLS).is_some().then(|| spec.into())
     }
 
     /// The memory and CPUs of its next process.
     pub(crate) fn size_at_start(&self) -> Allocation {
-        self.resuming_spec().as_ref().unwrap_or(&self.spec).size()
+        // The stand-in by which a stopped VM's disk is placed has no size.
+        let has_size = self.spec.cpus > 0;
+        self.resuming_spec().as_ref().filter(|_| has_size).unwrap_or(&self.spec).size()
     }
 
     /// Refuses a change that its saved memory would not fit, unless the change can wait.
-    pub(crate) fn check_change_fits_memory(&self, state: &State) -> Result<(), Refusal> {
-        // A stop may have turned the sleep into a suspend since.
-        let has_waiting_change = state.vms.get(self.id).is_some_and(|stored| stored.resuming_spec().is_some());
-        let may_wait = state.rules() >= RULES_CALLS && (self.has_memory_of_sleep() || self.is_falling_asleep());
+    pub(crate) fn fit_change_to_memory(&mut self, rules: u8) -> Result<(), Refusal> {
+        let Err(refusal) = self.check_fits_memory(rules) else { return Ok(()) };
         let saved = self.resume.as_ref().map(|resume| &*resume.memory).or(self.memory_being_saved());
-        match saved {
-            Some(saved) if may_wait || has_waiting_change => {
-                Vm { spec: self.with_settings_of(&saved.spec).into(), ..self.clone() }.check_fits_memory(state.rules())
-            }
-            _ => self.check_fits_memory(state.rules()),
+        // A stop may have turned the sleep into a suspend since the first change.
+        let Some(saved) = saved.filter(|saved| rules >= RULES_CALLS && (saved.is_sleep || saved.has_older_spec)) else {
+            return Err(refusal);
+        };
+        Vm { spec: self.with_settings_of(&saved.spec).into(), ..self.clone() }.check_fits_memory(rules)?;
+        let being_saved = self.volume.snapshots.last_mut().and_then(|snapshot| snapshot.memory.as_mut());
+        if let Some(memory) = self.resume.as_mut().map(|resume| &mut resume.memory).or(being_saved) {
+            Arc::make_mut(memory).has_older_spec = true;
         }
+        Ok(())
     }
 
     /// Its spec, with the saved values of the attributes that can wait. The others decide which nodes can start it.

@@ -18,7 +18,7 @@ use blixard_text::Refusal;
 use std::sync::Arc;
 
 impl Vm {
-    pub(super) fn has_memory_of_sleep(&self) -> bool {
+    fn has_memory_of_sleep(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| resume.memory.is_sleep)
     }
 

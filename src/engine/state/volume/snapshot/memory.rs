@@ -33,6 +33,9 @@ pub struct SavedMemory {
     /// It was saved because of `idle=`, and a client wakes the VM.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_sleep: bool,
+    /// The VM's spec has been changed since, for its next boot.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub has_older_spec: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +126,7 @@ fn add_memory(vm: &mut Vm, rules: u8, is_sleep: bool) -> Result<(), Refusal> {
         has_agent: vm.run.guest_ready,
         file: None,
         is_sleep,
+        has_older_spec: false,
     };
     if let Some(snapshot) = vm.volume.snapshots.last_mut() {
         snapshot.memory = Some(Arc::new(memory));

@@ -1,0 +1,52 @@
+//! Decides whether the verb of a call has to wait until its VM is awake.
+
+use super::deferred::{pending_deletion, queue, set_queue};
+use crate::machine::transaction::Transaction;
+use crate::{Reply, Vm, VmVerb};
+use blixard_text::{Code, Refusal};
+
+/// `attempt` runs the verb. A refusal that the sleep has not caused is returned, so that no mistake wakes the VM.
+pub(super) fn must_wait(
+    tx: &Transaction<'_>,
+    vm: &Vm,
+    verb: &VmVerb,
+    attempt: impl Fn(&mut Transaction<'_>) -> Result<Reply, Refusal>,
+) -> Result<bool, Refusal> {
+    let has_queue = !queue(tx.state, vm.id).is_empty();
+    let is_awake = !has_queue && !vm.is_in_sleep() && !vm.is_resuming() && !vm.is_finishing_resume();
+    if is_awake || !can_wait(vm, verb) || pending_deletion(tx.state, vm.id).is_some() {
+        return Ok(false);
+    }
+    let alone = tx.rehearse(|tx| {
+        set_queue(tx.state, vm.id, Vec::new());
+        attempt(tx)
+    });
+    match alone {
+        // A restart would now load the saved memory again, instead of booting.
+        Ok(_) => return Ok(has_queue || *verb == VmVerb::Restart && vm.resume.is_some()),
+        Err(refusal) if refusal.code != Code::Busy => return Err(refusal),
+        Err(_) if has_queue || !vm.is_asleep() => return Ok(true),
+        Err(refusal) if !vm.operations.is_empty() => return Err(refusal),
+        Err(_) => {}
+    }
+    if matches!(verb, VmVerb::Set { .. } | VmVerb::Device(_)) {
+        tx.rehearse(|tx| {
+            tx.state.vms.replace(tx.cx, Vm { resume: None, ..vm.clone() });
+            attempt(tx)
+        })?;
+    }
+    vm.check_wake(tx.state).map(|()| true)
+}
+
+fn can_wait(vm: &Vm, verb: &VmVerb) -> bool {
+    match verb {
+        VmVerb::Start | VmVerb::Resume | VmVerb::Restart | VmVerb::Pause => true,
+        VmVerb::Revert { .. } | VmVerb::Device(_) => true,
+        // A running VM would refuse these too.
+        VmVerb::SnapshotMemory { .. } => vm.resuming_spec().is_none(),
+        VmVerb::Set { changes, .. } => changes.mac.is_none(),
+        // A VM that is fully asleep takes these as it is.
+        VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.is_asleep(),
+        _ => false,
+    }
+}
