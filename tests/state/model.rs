@@ -197,6 +197,7 @@ impl Model {
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own model")
             }
+            Command::Call => panic!("calls have their own model"),
             Command::Ingress(_) => panic!("names have their own tests"),
             Command::VmSession { .. } => panic!("sessions have their own tests"),
             Command::Token { .. } => panic!("tokens have their own tests"),
@@ -549,6 +550,7 @@ impl Model {
             VmVerb::Delete => "delete",
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
+            VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => panic!("calls have their own model"),
             VmVerb::Device(_) | VmVerb::Move { .. } => panic!("devices have their own tests"),
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::BlankDisk => panic!("migration has its own model"),
@@ -644,6 +646,7 @@ impl Model {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }
+            VmReport::GrowFailed { .. } => panic!("calls have their own model"),
             VmReport::Idle | VmReport::Wake => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
             VmReport::Hardware(_)

@@ -205,6 +205,8 @@ fn table_is_complete_and_closed() {
         VmVerb::Userdata { .. } => {}
         // It is not a verb of `ctl`; boot.rs tests it.
         VmVerb::PlaceDisk => {}
+        // See operations/calls.rs.
+        VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => {}
         // See devices.rs.
         VmVerb::Device(_) | VmVerb::Move { .. } => {}
         // They need a second node; see migration/.
@@ -234,6 +236,7 @@ fn table_is_complete_and_closed() {
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}
         VmReport::Hardware(_)
+        | VmReport::GrowFailed { .. }
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }
         | VmReport::Irreversible { .. }

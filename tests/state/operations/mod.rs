@@ -1,6 +1,7 @@
 //! Operations and volumes. The VMs run on beta; see `migration` for the cluster.
 
 mod backups;
+mod calls;
 mod failover;
 mod families;
 mod missing;

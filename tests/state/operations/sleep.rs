@@ -5,27 +5,27 @@ use super::*;
 use crate::cluster::VM_MEMORY_BYTES;
 use proptest::prelude::*;
 
-fn sleepy(is_reserved: bool) -> VmVerb {
+pub(super) fn sleepy(is_reserved: bool) -> VmVerb {
     let mut changes = SpecChanges::default();
     changes.serving.idle_ms = Some(10_000);
     changes.serving.reserve = Some(is_reserved);
     set(changes)
 }
 
-fn ready(is_reserved: bool) -> Cluster {
+pub(super) fn ready(is_reserved: bool) -> Cluster {
     let mut cluster = running();
     assert!(run(&mut cluster, 1, sleepy(is_reserved)));
     cluster
 }
 
-fn idle(cluster: &mut Cluster) -> String {
+pub(super) fn idle(cluster: &mut Cluster) -> String {
     node_report(cluster, 1, VmReport::Idle).unwrap();
     settle(cluster);
     cluster.expect_vm(1).state_name()
 }
 
 /// The report comes from alpha, which does not have the VM.
-fn wake(cluster: &mut Cluster) -> String {
+pub(super) fn wake(cluster: &mut Cluster) -> String {
     cluster.report(1, VmReport::Wake).unwrap();
     settle(cluster);
     cluster.expect_vm(1).state_name()
@@ -33,7 +33,7 @@ fn wake(cluster: &mut Cluster) -> String {
 
 proptest! {
     #[test]
-    fn it_follows_the_model(actions in prop::collection::vec(0..9_u8, 1..20)) {
+    fn it_follows_the_model(actions in prop::collection::vec(0..10_u8, 1..20)) {
         let mut cluster = ready(true);
         let (mut state, mut wants_memory, mut has_memory) = ("running", true, true);
         for action in actions {
@@ -44,6 +44,7 @@ proptest! {
                 4 => drop(run(&mut cluster, 1, VmVerb::Suspend)),
                 5 => drop(run(&mut cluster, 1, VmVerb::Stop { grace_ms: None })),
                 6 => drop(run(&mut cluster, 1, VmVerb::Kill)),
+                9 => drop(run(&mut cluster, 1, VmVerb::ShutDown { grace_ms: None })),
                 _ => {
                     wants_memory = action == 7;
                     assert!(run(&mut cluster, 1, sleepy(wants_memory)));
@@ -53,7 +54,7 @@ proptest! {
                 ("running", 0 | 1) => "asleep",
                 ("asleep", 2) | (_, 3) => "running",
                 ("running", 4) | ("asleep", 4 | 5) => "suspended",
-                ("running", 5) | (_, 6) => "stopped",
+                ("running", 5 | 9) | ("asleep", 9) | (_, 6) => "stopped",
                 (same, _) => same,
             };
             has_memory = state == "running" || state == "asleep" && has_memory && wants_memory;

@@ -14,24 +14,24 @@ fn volume(cluster: &Cluster, name: &str) -> NamedVolume {
     cluster.state.volumes.named(name).unwrap().clone()
 }
 
-fn tell_volume(cluster: &mut Cluster, name: &str, verb: VolumeVerb) -> Result<Reply, Refusal> {
+pub(super) fn tell_volume(cluster: &mut Cluster, name: &str, verb: VolumeVerb) -> Result<Reply, Refusal> {
     let volume = cluster.state.volumes.named(name).map_or(VolumeId(0), |volume| volume.id);
     cluster.submit(user("root"), Command::Volume { volume, verb, conditions: Conditions::default() })
 }
 
-fn protect(is_protected: bool) -> VolumeVerb {
+pub(super) fn protect(is_protected: bool) -> VolumeVerb {
     VolumeVerb::Set(VolumeChanges { protect: Some(is_protected), ..VolumeChanges::default() })
 }
 
-fn attach(name: &str) -> VmVerb {
+pub(super) fn attach(name: &str) -> VmVerb {
     VmVerb::Device(vm::device::DeviceVerb::Attach { volume: name.to_owned(), serial: None })
 }
 
-fn detach(name: &str) -> VmVerb {
+pub(super) fn detach(name: &str) -> VmVerb {
     VmVerb::Device(vm::device::DeviceVerb::Detach { volume: name.to_owned(), force: false })
 }
 
-fn fork(expire_volumes: bool) -> VmVerb {
+pub(super) fn fork(expire_volumes: bool) -> VmVerb {
     let changes = SpecChanges { expire_volumes: expire_volumes.then_some(true), ..SpecChanges::default() };
     VmVerb::Fork { snapshot: "warm".to_owned(), name: None, changes: changes.into() }
 }
