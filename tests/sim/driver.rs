@@ -48,7 +48,7 @@ impl Scenario {
     pub fn of(mutant: Mutant) -> Scenario {
         match mutant.describe().0.split('-').next() {
             Some("source" | "target" | "switchover" | "heir") => Scenario::Migration,
-            Some("volume") => Scenario::Volumes,
+            Some("volume" | "outcomes") => Scenario::Volumes,
             Some("raft") => Scenario::Raft,
             Some("tofu" | "archive") => Scenario::Tofu,
             _ => Scenario::Cluster,

@@ -123,7 +123,8 @@ impl PlacementOracle {
                 // A user restart keeps the VM on its node, and so does any restart during a disk job.
                 let in_disk_job = old
                     .is_some_and(|old| old.is_active() && old.operations.disk_job().is_some() && old.node == vm.node);
-                let wakes_in_place = old.is_some_and(|old| old.is_asleep() && old.node == vm.node);
+                let wakes_in_place =
+                    old.is_some_and(|old| (old.is_asleep() || old.is_falling_asleep()) && old.node == vm.node);
                 let stays = in_disk_job || wakes_in_place || is_restarted(entry, vm.id);
                 violations.extend(vm.node.filter(|_| !stays).and_then(|id| check_placement(after, vm, id)));
             }

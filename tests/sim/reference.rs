@@ -4,6 +4,7 @@
 use crate::attempts::token_in;
 use crate::eviction::ArchivedJobs;
 use crate::job_oracle::JobOracle;
+use crate::migration::callers::CallOracle;
 use crate::migration::snapshots::SnapshotOracle;
 use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
@@ -43,6 +44,7 @@ pub struct Reference {
     due_reports: BTreeMap<NodeId, (Due, u64, u64)>,
     pub placements: PlacementOracle,
     pub snapshots: SnapshotOracle,
+    pub calls: CallOracle,
     pub jobs: JobOracle,
     pub queues: QueueOracle,
     pub schedules: ScheduleOracle,
@@ -144,6 +146,7 @@ impl Reference {
             world.violation(format!("entry {seq}: {} was accepted from a node that is not a member", entry.id));
         }
         if let Ok(replies) = outcome {
+            self.calls.follow(&before, &self.state, entry);
             for (command, reply) in entry.commands.iter().zip(replies) {
                 self.check_command(world, &before, entry, command, &reply);
             }

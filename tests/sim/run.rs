@@ -57,6 +57,8 @@ pub struct Counts {
     pub attachments: u64,
     pub resumes: u64,
     pub wakes: u64,
+    pub calls_done: u64,
+    pub calls_not_done: u64,
     pub migrations: MigrationCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
@@ -107,6 +109,8 @@ impl Counts {
         self.attachments += more.attachments;
         self.resumes += more.resumes;
         self.wakes += more.wakes;
+        self.calls_done += more.calls_done;
+        self.calls_not_done += more.calls_not_done;
         self.migrations.add(more.migrations);
         self.fenced += more.fenced;
         self.joined += more.joined;
@@ -587,6 +591,8 @@ pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
             attachments: reference.snapshots.attachments,
             resumes: reference.snapshots.resumes,
             wakes: reference.snapshots.wakes,
+            calls_done: reference.calls.done,
+            calls_not_done: reference.calls.not_done,
             migrations: reference.placements.migrations,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),

@@ -1,6 +1,7 @@
 //! The additions of `--migration` to the cluster scenario: guests that write, their transfer between hosts, and the
 //! clients, faults and checks for it.
 
+pub mod callers;
 pub mod client;
 pub mod connections;
 pub mod faults;

@@ -35,6 +35,9 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
         if !vm.operations.is_empty() {
             return Some(format!("vm {} is still busy: {:?}", vm.id, vm.operations));
         }
+        if state.calls.has_caller(vm.id) && vm.actual != ActualState::Waiting {
+            return Some(format!("a call still waits for vm {}", vm.id));
+        }
         if !world.disks().is_current(&vm.disk()) {
             return Some(format!("the disk of vm {} lacks its last write", vm.id));
         }

@@ -29,6 +29,9 @@ pub async fn act(client: &SimClient) {
         79..86 => send(client, "set idle=10s", can_save).await,
         86..89 => send(client, "set idle=10s reserve=no", can_save).await,
         89..100 => wake(client).await,
+        100..102 => send(client, "stop wake=yes", |vm| vm.is_asleep() || vm.is_falling_asleep()).await,
+        102 => send(client, "delete force=yes", |vm| vm.is_asleep()).await,
+        103..106 => send(client, "set memory=96M", |vm| vm.is_asleep()).await,
         _ => {}
     }
 }
