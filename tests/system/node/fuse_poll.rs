@@ -219,3 +219,19 @@ fn killed_reader_of_a_polled_file_loses_no_event() {
         assert_reads(&create_vms(node, 1), || poll_and_read(&events, 4096));
     });
 }
+
+/// Go polls every file from its open on.
+#[test]
+fn a_polled_call_gives_each_reply_once_and_repeats_no_verb() {
+    on_both_mounts(simulated, |node, mount| {
+        node.new_vm("image=tiny memory=64M").unwrap();
+        let mut call = open_read_write(&mount.join("vms/1/call"));
+        for verb in ["start\n", "restart\n", "restart\n"] {
+            assert!(is_readable(&call, TIMEOUT));
+            call.write_all(verb.as_bytes()).unwrap();
+            assert_reads("done\n", || poll_and_read(&call, 2));
+        }
+        let script = "grep ^generation status; exec 3<>call; cd ..; echo delete force=yes >&3; sleep 0.5; cat <&3";
+        assert_eq!(shell_output("bash", &mount.join("vms/1"), script), "generation 3\ndone\n");
+    });
+}

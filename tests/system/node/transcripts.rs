@@ -70,7 +70,7 @@ mod guest {
         let output = node.shell("bash", &script);
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
-        let expected = ["running\n", "\nstate running\n", "Linux version", "stopped\n"];
+        let expected = ["\ndone\n", "\nstate running\n", "Linux version", "stopped\n"];
         assert!(expected.iter().all(|part| stdout.contains(part)), "{stdout}");
     }
 

@@ -13,6 +13,14 @@ ctl() {
     blixard write "vms/$1/ctl" "$2" && cat "vms/$1/wait" >/dev/null && ! grep '^[a-z-]*error ' "vms/$1/status"
 }
 
+# call VM LINE: prints the reply, and fails unless it is done.
+call() {
+    local reply
+    reply=$({ echo "$2" >&0; timeout 150 cat; } <>"vms/$1/call")
+    echo "$reply"
+    [ "${reply##*$'\n'}" = 'done' ]
+}
+
 # value OBJECT KEY
 value() { sed -n "s/^$2 //p" "$1/status"; }
 

@@ -62,6 +62,8 @@ delete_g() {
 
 delete_and_launch() { delete_g && launch_g; }
 
+launch_again() { cat "volumes/$volume/wait" ${store:+"volumes/$store/wait"} && launch_g; }
+
 # Replaces g with its fork or clone.
 continue_with_next() {
     local copy store_copy
@@ -120,8 +122,13 @@ fall_asleep() { blixard set g idle=10s && eventually has vms/g state asleep && b
 
 wake_up() { blixard exec -n g -- sh -c : && cat sync vms/g/wait; }
 
+start_dependent() {
+    blixard new vms name=dependent image=tiny memory=96M after=g && call dependent start && has vms/g state running &&
+        call dependent 'delete force=yes' && cat vms/g/wait
+}
+
 # tell_self LINE
-tell_self() { inside "cd /n/blixard/self; echo $1 >ctl; cat wait" && cat sync vms/g/wait; }
+tell_self() { inside "exec 3<>/n/blixard/self/call; echo $1 >&3; grep -x done <&3" && cat sync; }
 
 stop_from_inside() { later 'echo stop >/n/blixard/self/ctl' && eventually has vms/g state stopped; }
 

@@ -93,10 +93,12 @@ $ cat vms/events > /tmp/events & reader=$!; blocked $reader; kill -TERM $reader;
 $ cat vms/$id/state
 running
 $ while read -r line; do echo "$line"; case $line in *stopped*) break ;; esac; done < vms/$id/events > /tmp/events & reader=$!
-$ echo kill > vms/$id/ctl; cat vms/$id/wait
+$ { echo kill >&0; cat; } <> vms/$id/call; cat vms/$id/state
+done
 stopped
 $ wait $reader; tail -n 1 /tmp/events
 ...stopped...
-$ echo delete > vms/$id/ctl; cat vms/$id/wait > /dev/null 2>&1; cat vms/$id/state
+$ { echo delete >&0; cat; } <> vms/$id/call; cat vms/$id/state
+done
 cat: vms/.../state: No such file or directory
 [exit 1]

@@ -175,6 +175,11 @@ fn a_guest_forks_itself_and_controls_its_children() {
 }
 
 #[test]
+fn a_call_gives_its_outcome_on_every_frontend() {
+    run(with_ingress, 2, "services calls");
+}
+
+#[test]
 fn jobs_start_from_a_template() {
     run(local, 1, "job-templates");
 }

@@ -165,7 +165,7 @@ fn every_verb_of_a_vm_or_a_volume_is_a_step() {
 
 #[test]
 fn a_short_walk() {
-    let fixed = "guest write,guest snapshot,fork,guest share,guest write,vms remove-nic,vms detach,vms pause,vms add-nic,\
+    let fixed = "guest write,guest snapshot,vms fork,guest share,guest write,vms remove-nic,vms detach,vms pause,vms add-nic,\
         vms attach,daemon killed,vms resume,vms set defaults,vms remove-snapshot newest,vms suspend,vms migrate,\
         vms resume,guest driver,guest gateway,\
         vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot,\

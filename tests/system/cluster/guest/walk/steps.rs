@@ -64,6 +64,10 @@ pub const STEPS: &[Step] = &[
         *vm = Model { step: vm.step, processes: vm.processes + 1, volume: vm.volume, ..Model::launched() };
         !was_active
     }),
+    step("vms delete force", "call g 'delete force=yes' && launch_again", |vm| {
+        *vm = Model { step: vm.step, processes: vm.processes + 1, volume: vm.volume, ..Model::launched() };
+        true
+    }),
     step("vms set limits", "blixard set g iops=NUMBER", |_| true),
     step("vms set defaults", "blixard set g tpm=no display=none nic-model=virtio", |_| true),
     step("vms address", "blixard vm address g", |vm| {
@@ -87,7 +91,7 @@ pub const STEPS: &[Step] = &[
         vm.snapshots.clear();
         vm.enter(Power::Stopped)
     }),
-    step("fork", "blixard fork g/warm name=next && continue_with_next", Model::fork).when(Model::can_fork),
+    step("vms fork", "blixard fork g/warm name=next && continue_with_next", Model::fork).when(Model::can_fork),
     step("vms migrate", "blixard migrate g", |vm| {
         !vm.is_active() || vm.is_running() && vm.begin_process(Origin::Migration)
     }),
@@ -151,6 +155,15 @@ pub const STEPS: &[Step] = &[
     step("guest sleep through faults", "fall_asleep && restart_daemon && blixard migrate g && wake_up", |vm| {
         vm.begin_process(Origin::Resume)
     }),
+    step("guest sleep and stop", "fall_asleep && call g stop", |vm| vm.enter(Power::Stopped)),
+    step("guest sleep and restart", "fall_asleep && call g restart", |vm| vm.begin_process(Origin::Boot)),
+    step("guest sleep and pause", "fall_asleep && call g pause", |vm| {
+        vm.begin_process(Origin::Resume) && vm.enter(Power::Paused)
+    }),
+    step("guest sleep and resize", "fall_asleep && call g 'set cpus=2' && wake_up && call g 'set cpus=1'", |vm| {
+        vm.begin_process(Origin::Resume)
+    }),
+    step("guest sleep until needed", "fall_asleep && start_dependent", |vm| vm.begin_process(Origin::Resume)),
     step("guest snapshot", "tell_self 'snapshot name=warm memory=yes'", |vm| vm.take("warm"))
         .when(|vm| vm.snapshot("warm").is_none()),
     step("guest fork", "fork_from_inside", |vm| vm.can_fork_itself()).when(Model::can_fork_itself),

@@ -1,0 +1,53 @@
+# The VM runs on beta, and all calls go through alpha.
+$ up one web node=beta tree=children env=A=1 2>/dev/null; tail -n 1 vms/web/call | cut -c 3-; call web 'snapshot name=warm memory=yes id=k'
+Then read the same open file...
+created vms/1/snapshots/warm
+operation 1
+done
+$ cd $SCRATCH/beta/n; call web 'snapshot name=warm memory=yes id=k' | xargs; cd $SCRATCH/alpha/n; call web 'revert name=cold' 2>/dev/null
+created vms/1/snapshots/warm operation 1 done
+failed ENOENT snapshot 'cold' ...
+[exit 1]
+
+# HTTP: the manual's program, and the status of each outcome.
+$ export NODE=https://10.98.0.1:5680 TOKEN=$(blixard token issue root 2>/dev/null) SSL_CERT_FILE=$SCRATCH/alpha/data/ca/ca.pem no_proxy='*'
+$ sed -n '/^```python/,/^```$/p' $REPOSITORY/docs/http.md | grep -v '^```' | python3; blixard list | wc -l
+Linux
+2
+$ post() { curl -sS --cacert $SSL_CERT_FILE -u ":$TOKEN" -w '%{http_code}\n' -d "$1" "$NODE/tree/vms/web/call$2" | tail -n 2; }
+$ lab hold beta memory-saved; post 'snapshot memory=yes name=held id=h' '?nonblock'; lab await; lab release; post 'snapshot memory=yes name=held id=h'; post fly
+operation ...
+202
+done
+200
+invalid verb 'fly'...
+400
+$ blixard volume create data size=8M storage=local; blixard set web mount=data:/data 2>/dev/null; again web; post 'detach volume=data'
+failed EIO ...mounted...
+500
+
+# A guest's own tree. Its fork wakes in the read, and its child is gone when the deletion is done.
+$ own() { guest web "cd /n/blixard; { echo $2 >&0; cat; } <>$1/call | tail -n 1"; }
+$ guest web "setsid sh -c '{ echo snapshot name=here memory=yes >&0; cat; } <>/n/blixard/self/call >/reply' >/dev/null 2>&1 &"
+$ eventually guest web 'grep -x done /reply'; own self 'fork snapshot=here name=web-1'; cat sync >/dev/null; eventually guest web-1 'grep -x done /reply'
+done
+$ own vms/web-1 'delete force=yes'; own self 'set memory=1G' 2>/dev/null
+done
+failed EACCES ...
+
+# A sleeper takes a new spec without waking, resumes as it was, and shuts down.
+$ image two "$files; echo 2 >version" "$config"; blixard set web idle=10s; eventually has vms/web state asleep
+$ blixard export web | sed 's/env=A=1/env=A=2/; s/image=one/image=two/; s/160M/192M/' | blixard apply - >/dev/null 2>&1; cat vms/web/state; value vms/web next-start
+asleep
+image=two memory=192M env=...
+$ guest web 'echo $A $(cat /version)'; call web restart; guest web 'echo $A $(cat /version); echo kept >/data/late'
+1 1
+done
+2 2
+$ eventually has vms/web state asleep; call web stop; cat vms/web/state; call web 'delete force=yes'
+done
+stopped
+done
+$ qemu-img convert $(files_of volumes/data)/disk.qcow2 $SCRATCH/raw; grep -ao kept $SCRATCH/raw | uniq
+kept
+$ blixard volume delete data; eventually has_no_leaks
