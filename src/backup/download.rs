@@ -29,12 +29,14 @@ pub(super) struct Download<'a> {
     file: ClientFile,
     path: String,
     transfer: Transfer,
+    /// The size of the selected disk.
+    disk_bytes: u64,
 }
 
 impl<'a> Download<'a> {
     pub(super) async fn open(client: &Cluster, store: &'a Store, path: String) -> Result<Download<'a>, Failure> {
         let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-        Ok(Download { store, file, path, transfer: Transfer::default() })
+        Ok(Download { store, file, path, transfer: Transfer::default(), disk_bytes: 0 })
     }
 
     pub(super) fn close(self) -> Transfer {
@@ -47,6 +49,7 @@ impl<'a> Download<'a> {
         let disk = size.map(|bytes| Disk { bytes, indexes: Index::new() }).filter(Disk::is_valid);
         let mut disk = disk.ok_or_else(|| self.invalid_reply())?;
         let previous = previous.filter(|previous| previous.bytes == disk.bytes);
+        self.disk_bytes = disk.bytes;
         for segment in (0..disk.bytes).step_by(SEGMENT_BYTES as usize) {
             let index = match previous.and_then(|previous| reusable_index(self.store, previous, segment)) {
                 Some(index) => self.update_segment(segment, index).await?,
@@ -54,6 +57,7 @@ impl<'a> Download<'a> {
             };
             self.transfer.chunks += index.len() as u64;
             disk.indexes.extend(self.store.add_unless_empty(print_index(&index).as_bytes())?.map(|id| (segment, id)));
+            self.store.progress.copied(disk.bytes.min(segment + SEGMENT_BYTES), disk.bytes);
         }
         Ok(disk)
     }
@@ -63,6 +67,7 @@ impl<'a> Download<'a> {
         let listing = self.request(ChunkRequest::List(segment)).await?;
         let index = parse_index(&listing, segment).ok_or_else(|| self.invalid_reply())?;
         for (offset, id) in &index {
+            self.store.progress.copied(*offset, self.disk_bytes);
             if self.store.chunk(id).is_err() {
                 let frame = self.request(ChunkRequest::Read(*offset)).await?;
                 self.add(id, &frame)?;

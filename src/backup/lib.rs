@@ -14,6 +14,7 @@ mod mount;
 mod offsite;
 pub mod operation;
 pub mod plan;
+mod progress;
 mod prune;
 mod qcow2;
 mod request;

@@ -95,7 +95,8 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
         Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
         Action::Restore { backup, name, replace, attributes } => {
-            let store = Store::open(dir);
+            let mut store = Store::open(dir);
+            store.progress.enable();
             let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, attributes.clone());
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
@@ -106,7 +107,8 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
 async fn save_between_runs(client: &Cluster, job: &BackupJob, id: &str, last_run_ms: u64) -> Result<(), Failure> {
     let vm = vms::within(client, id, SNAPSHOT_MINUTES_MAX, vms::is_idle).await?;
     check_has_disks(client, &vm).await?;
-    let store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
+    let mut store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
+    store.progress.enable();
     let catalog = Catalog::read(&store, Inventory::default())?;
     let history = catalog.history(&Identity::Vm(vm.identity.clone().unwrap_or_default()));
     let unpruned = history.iter().filter(|saved| saved.is_extra && saved.created_ms > last_run_ms);

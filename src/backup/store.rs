@@ -1,6 +1,7 @@
 //! A backup directory: `chunks/XX/SHA256`, each a zstd frame, and `manifests/VM@TIME`.
 
-use super::manifest::{ChunkId, Index, Manifest, parse_index, subject_of};
+use super::manifest::{ChunkId, Disk, Index, Manifest, parse_index, subject_of};
+use super::progress::Reporter;
 use blixard_command::failure::Failure;
 use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_util::atomic_file;
@@ -29,6 +30,7 @@ pub(super) struct Store {
     _lock: Option<File>,
     /// The highest rank in the directory, once a writer has looked for it.
     last_rank: Cell<Option<u64>>,
+    pub(super) progress: Reporter,
 }
 
 #[derive(Clone, Copy)]
@@ -41,7 +43,7 @@ impl Store {
     /// Opens the directory for reading, also on a medium that has no locks.
     pub(super) fn open(dir: &Path) -> Store {
         let lock = File::open(dir.join(CHUNKS)).ok().filter(|chunks| chunks.lock_shared().is_ok());
-        Store { dir: dir.to_owned(), _lock: lock, last_rank: Cell::default() }
+        Store { dir: dir.to_owned(), _lock: lock, last_rank: Cell::default(), progress: Reporter::default() }
     }
 
     /// Opens the directory for writing, and creates it if needed.
@@ -55,7 +57,12 @@ impl Store {
             IfLocked::Wait => lock.lock().map_err(TryLockError::Error),
         };
         match locked {
-            Ok(()) => Ok(Store { dir: dir.to_owned(), _lock: Some(lock), last_rank: Cell::default() }),
+            Ok(()) => Ok(Store {
+                dir: dir.to_owned(),
+                _lock: Some(lock),
+                last_rank: Cell::default(),
+                progress: Reporter::default(),
+            }),
             Err(TryLockError::WouldBlock) => {
                 Err(Failure::Vm(format!("{} is busy: another backup is writing to it; try again later", dir.display())))
             }
@@ -176,11 +183,16 @@ impl Store {
     /// Reads the chunks of a backup that are not known to be intact, and adds them to those.
     pub(super) fn verify_chunks(&self, manifest: &Manifest, intact: &mut ChunkSet) -> Result<(), Failure> {
         manifest.files().try_for_each(|id| self.chunk(id).map(drop))?;
-        for (segment, index) in manifest.indexes() {
+        manifest.disks().try_for_each(|disk| self.verify_disk(disk, intact))
+    }
+
+    fn verify_disk(&self, disk: &Disk, intact: &mut ChunkSet) -> Result<(), Failure> {
+        for (segment, index) in &disk.indexes {
             if intact.indexes.contains(&index.key()) {
                 continue;
             }
-            for id in self.index(*segment, index)?.values() {
+            for (offset, id) in &self.index(*segment, index)? {
+                self.progress.verified(*offset, disk.bytes);
                 if !intact.chunks.contains(&id.key()) {
                     self.disk_chunk(id)?;
                     intact.chunks.insert(id.key());

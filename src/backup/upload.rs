@@ -97,10 +97,12 @@ async fn send_disk(mut upload: Upload, store: &Store, disk: &Disk) -> Result<(),
     for (segment, index) in &disk.indexes {
         let index = store.index(*segment, index)?;
         upload.send(&layout.l2_table(*segment, index.keys().copied())).await?;
-        for id in index.values() {
+        for (offset, id) in &index {
+            store.progress.copied(*offset, disk.bytes);
             upload.send(&store.disk_chunk(id)?).await?;
         }
     }
+    store.progress.copied(disk.bytes, disk.bytes);
     Ok(())
 }
 

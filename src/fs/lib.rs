@@ -40,6 +40,7 @@ mod volumes;
 pub use access::guest_view::GuestView;
 pub use access::visitors::Admission;
 pub use core::server::Server;
+pub use plans::background::{BackgroundRequest, BackgroundRequests};
 
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_state::NodeId;
@@ -65,6 +66,7 @@ impl Server {
             Arc::new(LogIndexCache::default()),
             Arc::new(history::QuerySlots::default()),
             Arc::new(metrics::ScrapeSlots::default()),
+            Arc::new(plans::background::Connection::default()),
             Arc::new(tofu::LargeStates::default()),
         ];
         Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)

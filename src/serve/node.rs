@@ -185,7 +185,8 @@ impl NodeRuntime<'_> {
         let reconcile_inputs = move |stop| inputs.clone().run(stop);
         supervisor.start("input-store", RestartPolicy::VITAL, reconcile_inputs).map_err(ServeError::Failed)?;
         server.set_key_store(keys.clone());
-        super::backup_plans::start(supervisor, engine, node, &server, keys.clone()).map_err(ServeError::Failed)?;
+        super::backup_plans::start(supervisor, engine, node, &server, keys.clone(), data_dir)
+            .map_err(ServeError::Failed)?;
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());
         let send_hooks = move |stop| blixard_engine_agent::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
         supervisor.start("hooks", RestartPolicy::VITAL, send_hooks).map_err(ServeError::Failed)?;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 /// The process reads it from its standard input, after its length in four bytes. 9P follows on the same socket. Each
-/// line of its output is either a `PlanReport` in JSON, or text for the user.
+/// line of its output is a `PlanReport` or a [`Progress`] in JSON, or text for the user.
 #[derive(Serialize, Deserialize)]
 pub struct BackupJob {
     pub plan: String,
@@ -64,6 +64,24 @@ pub struct OffsiteAccess {
     pub credentials: String,
     /// False once a copy has been made, so that a repository that has vanished is an error.
     pub may_create: bool,
+}
+
+/// How far a save or a restore is with its current disk.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Progress {
+    pub phase: Phase,
+    pub done_bytes: u64,
+    /// 0 if the phase copies nothing.
+    pub total_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    Preparing,
+    Stopping,
+    Verifying,
+    Copying,
+    Starting,
 }
 
 /// A user's request to the plan's node. Dropping the receiver cancels it.

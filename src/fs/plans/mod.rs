@@ -1,5 +1,6 @@
 //! `/backups`: backup plans, and the backups in their directories.
 
+pub(crate) mod background;
 mod render;
 mod requests;
 
@@ -85,14 +86,14 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "restore",
         content: FileContent::Stream(requests::open_restore, Some(Permission::Create)),
         readers: Readers::USERS,
-        help: "restores one of those while it is open; read it for the request",
+        help: "restores one of those; read it for the request",
     },
     FileDef {
         number: 7,
         name: "save",
         content: FileContent::Stream(requests::open_save, Some(Permission::Create)),
         readers: Readers::USERS,
-        help: "backs up one of your VMs while it is open; read it for the request",
+        help: "backs up one of your VMs; read it for the request",
     },
     FileDef {
         number: 8,
@@ -109,6 +110,13 @@ static OBJECT_FILES: &[FileDef] = &[
         help: "the VM or volume that each of your backups is of, if it still exists",
     },
     CALL.numbered(10),
+    FileDef {
+        number: 11,
+        name: "requests",
+        content: FileContent::Stream(requests::open_requests, Some(Permission::Create)),
+        readers: Readers::USERS,
+        help: "the progress and outcomes of your saves and restores with background=yes; write cancel=NUMBER to end one",
+    },
 ];
 
 static CALL: CallFile = CallFile::of(VERBS);

@@ -1,5 +1,6 @@
-//! `backups/NAME/list`, `originals`, `save` and `restore`, which the node with the plan's directory answers.
+//! `backups/NAME/list`, `originals`, `save`, `restore` and `requests`, which the node with the plan's directory answers.
 
+use super::background::{BackgroundRequests, too_many};
 use super::render;
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
@@ -7,9 +8,9 @@ use crate::core::verbs::Attributes;
 use crate::forward;
 use crate::vms::attrs::parse_name;
 use blixard_engine::local::backup_job::{Action, PlanRequest};
-use blixard_engine_state::{AccessTarget, Permission, PlanId, VmId};
+use blixard_engine_state::{AccessTarget, Permission, PlanId, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
-use blixard_text::{Code, Refusal, attrs, yes_no};
+use blixard_text::{Attr, Code, Refusal, attrs, yes_no};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
@@ -21,15 +22,26 @@ pub(crate) const RESTORE_USAGE: &str = "\
 # name=NAME     restores a copy under this name
 # replace=yes   replaces the disks of the existing, stopped VM
 # spec='...'    attributes that replace the saved ones; ATTR= leaves one out
+# background=yes  the write starts it, and a close cancels nothing; the reply is its number in 'requests'
+# restart=VM    with replace=yes and background=yes: if this VM runs, stops it first and starts it after a success
 ";
 
 pub(crate) const SAVE_USAGE: &str = "\
 # Open this for reading and writing, and write one line. A read then waits for the backup, and a close cancels it.
 # The reply ends with the backup's name, or is 'error' and the reason.
 # vm=VM   the name or number of a VM that you own and the plan covers; required
+# background=yes  the write starts it, and a close cancels nothing; the reply is its number in 'requests'
 ";
 
 const SAVE_FILE: &str = "save";
+const REQUESTS_FILE: &str = "requests";
+
+/// A line of `save` or `restore`.
+struct Request {
+    action: Action,
+    is_background: bool,
+    restart: Option<VmId>,
+}
 
 struct RequestHandle {
     file: &'static str,
@@ -69,6 +81,14 @@ pub(super) fn open_restore(request: &RequestContext<'_>, mode: OpenMode) -> Resu
     open(request, mode, "restore", Exchange { unread: RESTORE_USAGE.into(), ..Exchange::default() })
 }
 
+pub(super) fn open_requests(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let text = match BackgroundRequests::of(request.server) {
+        Some(requests) => requests.render(request.state, render::plan(request)?, &request.caller.user),
+        None => String::new(),
+    };
+    open(request, mode, REQUESTS_FILE, Exchange { unread: text.into(), ..Exchange::default() })
+}
+
 fn open(
     request: &RequestContext<'_>,
     mode: OpenMode,
@@ -79,7 +99,7 @@ fn open(
     let unreachable =
         || format!("the backups are on node '{}', which is down or gone; see the plan's status", plan.spec.node);
     let node = request.state.nodes.named(&plan.spec.node).ok_or_else(|| Refusal::new(Code::HostDown, unreachable()))?;
-    if node.id != request.server.node() && mode.read {
+    if node.id != request.server.node() {
         return forward::open_at(request, node, format!("backups/{}/{file}", plan.name), mode, None, unreachable);
     }
     Ok(Arc::new(RequestHandle {
@@ -90,18 +110,22 @@ fn open(
     }))
 }
 
-fn parse_save(open: &OpenContext, data: &[u8]) -> Result<Action, Refusal> {
-    let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
-    let attributes = Attributes::new(&words, &["vm"], "a backup")?;
-    let name = attributes.text("vm").ok_or_else(|| Refusal::invalid("invalid backup: vm= is missing"))?;
-    let state = open.server.state();
-    let plan = render::plan(&open.request(&state))?;
+fn controlled_vm<'s>(state: &'s State, user: &str, name: &str, purpose: &str) -> Result<&'s Vm, Refusal> {
     let Some(vm) = name.parse().map_or_else(|_| state.vms.named(name), |id| state.vms.get(VmId(id))) else {
         return Err(Refusal::not_found(format!("vm '{}' was not found: see vms/list", attrs::shown(name))));
     };
-    if !state.may(&open.caller.user, AccessTarget::Vm(vm.id), Permission::Control) {
-        return Err(Refusal::denied(format!("no permission to back up vm {name}: it belongs to '{}'", vm.owner)));
+    if !state.may(user, AccessTarget::Vm(vm.id), Permission::Control) {
+        return Err(Refusal::denied(format!("no permission to {purpose} vm {name}: it belongs to '{}'", vm.owner)));
     }
+    Ok(vm)
+}
+
+fn parse_save(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal> {
+    let attributes = Attributes::new(words, &["vm", "background"], "a backup")?;
+    let name = attributes.text("vm").ok_or_else(|| Refusal::invalid("invalid backup: vm= is missing"))?;
+    let state = open.server.state();
+    let plan = render::plan(&open.request(&state))?;
+    let vm = controlled_vm(&state, &open.caller.user, name, "back up")?;
     // The plan's admin has decided whose data may take space in the directory.
     if !plan.selects(&state, vm) {
         return Err(Refusal::invalid(format!(
@@ -109,29 +133,83 @@ fn parse_save(open: &OpenContext, data: &[u8]) -> Result<Action, Refusal> {
             plan.name
         )));
     }
-    Ok(Action::Save { vm: vm.id, last_run_ms: plan.backup.last_success_ms.unwrap_or_default() })
+    Ok(Request {
+        action: Action::Save { vm: vm.id, last_run_ms: plan.backup.last_success_ms.unwrap_or_default() },
+        is_background: attributes.parsed("background", yes_no::parse)?.unwrap_or_default(),
+        restart: None,
+    })
 }
 
-fn parse_restore(data: &[u8]) -> Result<Action, Refusal> {
-    let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
-    let attributes = Attributes::new(&words, &["backup", "name", "replace", "spec"], "a restore")?;
+fn parse_restore(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal> {
+    let attributes =
+        Attributes::new(words, &["backup", "name", "replace", "spec", "background", "restart"], "a restore")?;
     let spec = attrs::parse_words(attributes.text("spec").unwrap_or_default())?;
-    Ok(Action::Restore {
+    let replace = attributes.parsed("replace", yes_no::parse)?.unwrap_or_default();
+    let is_background = attributes.parsed("background", yes_no::parse)?.unwrap_or_default();
+    let restart = match attributes.text("restart") {
+        None => None,
+        Some(name) if replace && is_background => {
+            Some(controlled_vm(&open.server.state(), &open.caller.user, name, "restore")?.id)
+        }
+        Some(_) => return Err(Refusal::invalid("invalid restart=: it needs replace=yes and background=yes")),
+    };
+    let action = Action::Restore {
         attributes: spec.into_iter().map(|attr| format!("{}={}", attr.key, attr.value.unwrap_or_default())).collect(),
         backup: attributes
             .text("backup")
             .ok_or_else(|| Refusal::invalid("invalid restore: backup= is missing"))?
             .to_owned(),
         name: attributes.parsed("name", parse_name)?,
-        replace: attributes.parsed("replace", yes_no::parse)?.unwrap_or_default(),
-    })
+        replace,
+    };
+    Ok(Request { action, is_background, restart })
+}
+
+fn parse_cancel(words: &[Attr]) -> Result<u64, Refusal> {
+    let number = Attributes::new(words, &["cancel"], "a request")?.text("cancel").and_then(|text| text.parse().ok());
+    number.ok_or_else(|| Refusal::invalid("invalid write: use cancel=NUMBER, with the number of a request"))
+}
+
+impl RequestHandle {
+    fn accept(&self, data: &[u8]) -> Result<(), Refusal> {
+        let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
+        let state = self.open.server.state();
+        let plan = render::plan(&self.open.request(&state))?;
+        let user = &self.open.caller.user;
+        let (request, command) = match self.file {
+            REQUESTS_FILE => {
+                let id = parse_cancel(&words)?;
+                return self.background()?.cancel(&state, plan, user, id);
+            }
+            SAVE_FILE => (parse_save(&self.open, &words)?, "backup"),
+            _ => (parse_restore(&self.open, &words)?, "restore-vm"),
+        };
+        if !self.can_read && !request.is_background {
+            return Err(Refusal::invalid(format!(
+                "invalid write: open it for reading too, add background=yes, or use 'blixard {command} --plan'"
+            )));
+        }
+        let idle = self.exchange.try_lock().ok().filter(|exchange| exchange.pending.is_none());
+        let mut exchange = idle.ok_or_else(|| Refusal::busy("busy: a request is under way; read its reply"))?;
+        if request.is_background {
+            let id = self.background()?.start(&state, plan, user, request.action, request.restart)?;
+            *exchange = Exchange { unread: format!("{id}\n").into(), ..Exchange::default() };
+        } else {
+            exchange.action = Some(request.action);
+        }
+        Ok(())
+    }
+
+    fn background(&self) -> Result<Arc<BackgroundRequests>, Refusal> {
+        BackgroundRequests::of(&self.open.server)
+            .ok_or_else(|| Refusal::again("this node is still starting; try again"))
+    }
 }
 
 impl Exchange {
     async fn read(&mut self, open: &OpenContext, count: usize) -> Result<Bytes, Refusal> {
-        let busy = || Refusal::again("interrupted: this node is serving too many backups; try again");
         if let Some(requests) = open.server.plan_requests().filter(|_| self.action.is_some()) {
-            let slot = requests.try_reserve().map_err(|_| busy())?;
+            let slot = requests.try_reserve().map_err(|_| too_many())?;
             let (reply, pending) = oneshot::channel();
             if let Some(action) = self.action.take() {
                 slot.send(PlanRequest { plan: PlanId(open.object), user: open.caller.user.clone(), action, reply });
@@ -141,7 +219,7 @@ impl Exchange {
         if let Some(pending) = &mut self.pending {
             let reply = pending.await;
             self.pending = None;
-            self.unread = match reply.map_err(|_| busy())? {
+            self.unread = match reply.map_err(|_| too_many())? {
                 Ok(text) => text.into(),
                 Err(reason) if self.is_listing => return Err(Refusal::fault(reason)),
                 // Only an errno would reach a client on another node.
@@ -163,20 +241,7 @@ impl Handle for RequestHandle {
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        let (parsed, command) = match self.file {
-            SAVE_FILE => (parse_save(&self.open, &data), "backup"),
-            _ => (parse_restore(&data), "restore-vm"),
-        };
-        let written = parsed.and_then(|action| {
-            if !self.can_read {
-                return Err(Refusal::invalid(format!(
-                    "invalid write: open it for reading too, or use 'blixard {command} --plan'"
-                )));
-            }
-            let idle = self.exchange.try_lock().ok().filter(|exchange| exchange.pending.is_none());
-            idle.ok_or_else(|| Refusal::busy("busy: a request is under way; read its reply"))?.action = Some(action);
-            Ok(data.len())
-        });
+        let written = self.accept(&data).map(|()| data.len());
         Completion::Now(self.open.record_error(written))
     }
 }

@@ -3,23 +3,25 @@
 //! A child process does all work in a directory, so a mount that hangs holds no thread of the daemon, and a cancel is
 //! a SIGKILL. It uses the tree as `blixard backup` does, with the rights of the plan's owner or of the requesting user.
 
+mod background;
 mod timer;
 
 use crate::drivers::own_executable;
 use blixard_engine::Engine;
-use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Selection};
+use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Progress, Selection};
 use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report, until};
 use blixard_engine_host::sandbox::spawn_unconfined;
 use blixard_engine_state::backup::{PlanReport, PlanSpec, Task};
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
-use blixard_fs::Server;
+use blixard_fs::{BackgroundRequest, BackgroundRequests, Server};
 use blixard_fs_tree::Credential;
 use blixard_text::{Refusal, duration};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::{StreamExt, stream};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -30,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 /// The listings and restores that run at once. As many again may wait.
 const REQUESTS_MAX: usize = 8;
 const LIST_TIMEOUT_MS: u64 = 60_000;
+/// In the data directory.
+const BACKGROUND_FILE: &str = "backup-requests";
 
 struct Runner {
     engine: Engine,
@@ -37,6 +41,18 @@ struct Runner {
     server: Server,
     keys: Arc<KeyStore>,
     requests: Mutex<mpsc::Receiver<PlanRequest>>,
+    background: Arc<BackgroundRequests>,
+    background_queue: Mutex<mpsc::Receiver<BackgroundRequest>>,
+}
+
+/// What a process works for, and so where its reports go.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Run(Task, u64),
+    /// A client that waits for the output.
+    Client,
+    /// The request with this number.
+    Background(u64),
 }
 
 pub(super) fn start(
@@ -45,16 +61,31 @@ pub(super) fn start(
     node: NodeId,
     server: &Server,
     keys: Arc<KeyStore>,
+    data_dir: &Path,
 ) -> Result<(), String> {
     let (sender, requests) = mpsc::channel(REQUESTS_MAX);
     server.set_plan_requests(sender);
-    let runner =
-        Arc::new(Runner { engine: engine.clone(), node, server: server.clone(), keys, requests: Mutex::new(requests) });
+    let (background, queue) = BackgroundRequests::open(data_dir.join(BACKGROUND_FILE));
+    let background = Arc::new(background);
+    background.connect(server).map_err(|refusal| refusal.message)?;
+    let runner = Arc::new(Runner {
+        engine: engine.clone(),
+        node,
+        server: server.clone(),
+        keys,
+        requests: Mutex::new(requests),
+        background,
+        background_queue: Mutex::new(queue),
+    });
     supervisor.start("backups", RestartPolicy::VITAL, move |stop: CancellationToken| {
         let runner = runner.clone();
         async move {
-            let all =
-                futures::future::try_join3(timer::run(&runner.engine), runner.follow_runs(), runner.serve_requests());
+            let all = futures::future::try_join4(
+                timer::run(&runner.engine),
+                runner.follow_runs(),
+                runner.serve_requests(),
+                runner.serve_background(),
+            );
             stop.run_until_cancelled(all).await.transpose().map(drop)
         }
     })
@@ -104,7 +135,7 @@ impl Runner {
             Task::Verify => Action::Verify(self.offsite_access(&plan).await.map_err(|refusal| refusal.message)),
         };
         let outcome = match self.is_admin(&plan.owner) {
-            true => self.work(&plan, &plan.owner, action, Some((task, run))).await,
+            true => self.work(&plan, &plan.owner, action, Purpose::Run(task, run)).await,
             false => {
                 Err(format!("user '{}' is no longer an admin; write 'set' to its ctl to take it over", plan.owner))
             }
@@ -180,12 +211,12 @@ impl Runner {
         let Some(plan) = self.plan(plan) else { return };
         tokio::select! {
             () = reply.closed() => {}
-            outcome = self.work(&plan, &user, action, None) => drop(reply.send(outcome)),
+            outcome = self.work(&plan, &user, action, Purpose::Client) => drop(reply.send(outcome)),
         }
     }
 
     /// Returns the text that the process has printed.
-    async fn work(&self, plan: &Plan, user: &str, action: Action, run: Option<(Task, u64)>) -> Result<String, String> {
+    async fn work(&self, plan: &Plan, user: &str, action: Action, purpose: Purpose) -> Result<String, String> {
         let limit_ms =
             if matches!(action, Action::List | Action::Originals) { LIST_TIMEOUT_MS } else { plan.spec.timeout_ms };
         let job = BackupJob {
@@ -196,18 +227,13 @@ impl Runner {
             owner: (!self.is_admin(user)).then(|| user.to_owned()),
             action,
         };
-        let done = tokio::time::timeout(Duration::from_millis(limit_ms), self.run_process(plan, user, &job, run)).await;
+        let done =
+            tokio::time::timeout(Duration::from_millis(limit_ms), self.run_process(plan, user, &job, purpose)).await;
         done.map_err(|_| format!("it did not end within {}", duration::print(limit_ms)))?
             .map_err(|error| error.to_string())
     }
 
-    async fn run_process(
-        &self,
-        plan: &Plan,
-        user: &str,
-        job: &BackupJob,
-        run: Option<(Task, u64)>,
-    ) -> io::Result<String> {
+    async fn run_process(&self, plan: &Plan, user: &str, job: &BackupJob, purpose: Purpose) -> io::Result<String> {
         let (socket, child_socket) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let mut socket = UnixStream::from_std(socket)?;
@@ -227,14 +253,20 @@ impl Runner {
             let mut lines = BufReader::new(output).lines();
             let mut text = String::new();
             while let Some(line) = lines.next_line().await? {
-                match (serde_json::from_str(&line), run) {
+                if let Ok(progress) = serde_json::from_str::<Progress>(&line) {
+                    if let Purpose::Background(id) = purpose {
+                        self.background.advance(id, progress);
+                    }
+                    continue;
+                }
+                match (serde_json::from_str(&line), purpose) {
                     (Ok(PlanReport::Ended { error }), _) => {
                         return error.map_or(Ok(text), |error| Err(io::Error::other(error)));
                     }
                     (Ok(PlanReport::Warnings(_)), _) if self.engine.state().rules() < RULES_VOLUME_LIFECYCLE => {}
-                    (Ok(progress), Some(run)) => self.report(plan, run, progress).await,
-                    (Err(_), Some(_)) => blixard_util::info!(plan = %plan.name, line, "a backup reports"),
-                    (_, None) => text.extend([&line, "\n"]),
+                    (Ok(progress), Purpose::Run(task, run)) => self.report(plan, (task, run), progress).await,
+                    (Err(_), Purpose::Run(..)) => blixard_util::info!(plan = %plan.name, line, "a backup reports"),
+                    (_, Purpose::Client | Purpose::Background(_)) => text.extend([&line, "\n"]),
                 }
             }
             Err(process.wait().await.map_or_else(io::Error::other, |()| io::ErrorKind::UnexpectedEof.into()))

@@ -60,6 +60,24 @@ $ grep -c "^$saved  *vms/$(readlink vms/db)$" backups/nightly/originals
 $ for run in 1 2; do blixard plan run nightly; done; grep -c "^$saved " backups/nightly/list
 1
 
+# With background=yes, the node does not need its client. Others neither see nor cancel the request.
+$ request() { awk -v RS= "/^request $1\n/" backups/nightly/requests; }; is() { request $1 | grep -x "state $2"; }
+$ ask() { as ann write backups/nightly/$1 "$2 background=yes" >/dev/null; }; ask save vm=db; eventually is 1 done; request 1 | tail -5
+phase copying
+done-bytes 8388608
+total-bytes 8388608
+state done
+result db@...Z
+$ scribble db 3; ask restore 'backup=db replace=yes restart=db'; eventually is 2 done; diff <(sums db) - <<<$before
+$ exec 7<$dir/chunks; flock 7; ask restore 'backup=db name=a'; ask restore 'backup=db name=b'; as bob cat backups/nightly/requests
+$ fails as bob write backups/nightly/requests cancel=3; fails as bob write backups/nightly/restore 'backup=db replace=yes restart=db background=yes'
+blixard: ...request 3 was not found...
+blixard: ...no permission...
+$ as ann write backups/nightly/requests cancel=3 >/dev/null; eventually grep cancelled $SCRATCH/beta/data/backup-requests
+$ lab kill beta; exec 7<&-; lab start beta; eventually is 4 failed; eventually has nodes/beta state up; grep ^error backups/nightly/requests
+error it was cancelled
+error its node was restarted...
+
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
 $ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
