@@ -52,9 +52,9 @@ $ share; { kill -KILL $!; wait $! || true; } 2>/dev/null; ended dev
 $ share; ctl dev pause; echo three >"$app/file"; ctl dev resume; eventually guest dev 'grep three /site/file'
 $ ctl dev 'snapshot name=warm memory=yes'; blixard fork dev/warm name=copy >/dev/null; ended copy; blixard delete -f copy; guest dev 'cat /site/file'
 three
-$ lab kill beta; lab start beta; ended dev; ! wait $!
-$ share; ctl dev suspend; ! wait $!; ctl dev resume; ended dev
-$ share; ctl dev migrate; ! wait $!; ended dev; tail -1 $SCRATCH/share
+$ lab kill beta; lab start beta; ended dev; fails wait $!
+$ share; ctl dev suspend; fails wait $!; ctl dev resume; ended dev
+$ share; ctl dev migrate; fails wait $!; ended dev; tail -1 $SCRATCH/share
 blixard: ...the VM has stopped, rebooted or migrated...
 
 # With --keep it returns, and each line of a log arrives or fails meanwhile.

@@ -5,13 +5,13 @@ $ run() { job=jobs/$(blixard new jobs "cmd=$1" in=none timeout=3m "${@:2}"); cat
 $ all=(egress=api.example egress=api.example:22 egress=api.example:8443 egress=wrong.example 'egress=*.any.example' secret=KEY:key)
 
 # Bad input.
-$ for bad in egress=https://pypi.org 'egress=*' egress=10.0.0.1 secret=KEY:key 'egress=a.example network=yes'; do ! blixard run true $bad; done
+$ for bad in egress=https://pypi.org 'egress=*' egress=10.0.0.1 secret=KEY:key 'egress=a.example network=yes'; do fails blixard run true $bad; done
 ... give a name such as pypi.org, not a URL or a network
 ... invalid host '*': expected one full name ...
 ... invalid host '10.0.0.1': ...
 ... none of its hosts is in egress=; add egress=api.example
 ... network=yes allows everything; give only one of them
-$ ! blixard write secrets/key/ctl 'set hosts='
+$ fails blixard write secrets/key/ctl 'set hosts='
 ... its guests would get the value; ...
 
 # A private address needs an admin.

@@ -12,14 +12,14 @@ blixard_key_placeholder
 hello
 hello
 1
-$ guest web "! nslookup -type=a leak.example $OUTSIDE >/dev/null; ! curl -fs $OUTSIDE; ! curl -s 10.42.0.1:5640; ! ping -c 1 -W 1 $OUTSIDE >/dev/null; ! curl -s -m 1 tftp://$OUTSIDE:443/quic"; denied vms/web
+$ guest web "! nslookup -type=a leak.example $OUTSIDE >/dev/null && ! curl -fs $OUTSIDE && ! curl -s 10.42.0.1:5640 && ! ping -c 1 -W 1 $OUTSIDE >/dev/null && ! curl -s -m 1 tftp://$OUTSIDE:443/quic"; denied vms/web
 leak.example it is not in egress=
 10.98.0.100:80 it is not in egress=
 10.42.0.1:5640 it is not in egress=
 $ cat $SCRATCH/quic; ! grep leak.example $SCRATCH/outside.log
 
 # The gateway's replies open no way to the address that they seem to come from, and its sockets take nobody else.
-$ ! nft list ruleset bridge | sed -n '/set ip_peer_flows/,/}/p' | grep $OUTSIDE; ss -Hltn src 10.42.0.1:61001 | wc -l; curl -s --noproxy '*' -m 1 10.42.0.1:61001 || echo $?
+$ nft list ruleset bridge | sed -n '/set ip_peer_flows/,/}/p' | fails grep $OUTSIDE; ss -Hltn src 10.42.0.1:61001 | wc -l; curl -s --noproxy '*' -m 1 10.42.0.1:61001 || echo $?
 1
 28
 
@@ -34,7 +34,7 @@ $ guest web "setsid sh -c 'while [ ! -e /stop ]; do timeout 1 wget --header Host
 $ tap=$(ip -br link | grep -o 'bx[0-9a-f]*-1\b'); sent() { ip -j -s link show $tap | jq '.[0].stats64.rx.packets'; }; has_sent() { [ $(sent) -gt $1 ]; }
 $ gateway=$(gateway_of alpha); lab kill alpha; eventually test ! -e /proc/$gateway/fd/0; : >$SCRATCH/access.log
 $ socat -u TCP-LISTEN:61001,reuseaddr CREATE:$SCRATCH/taken 2>/dev/null & eventually has_sent $(($(sent) + 3)); kill $!; cat $SCRATCH/access.log; test ! -e $SCRATCH/taken
-$ lab start alpha; eventually guest web 'touch /stop; ! pidof wget; sleep 1'; works web
+$ lab start alpha; eventually guest web 'touch /stop; ! pidof wget && sleep 1'; works web
 hello
 
 # A fork, a new cluster key, a migration and a failover. Neither memory nor disks nor logs have the key.

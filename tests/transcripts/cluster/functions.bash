@@ -71,7 +71,8 @@ vnc() {
     "${PYTHON%/*}/vncdo" --timeout 120 --delay 50 --server 127.0.0.1::5999 "${@:2}"
     local status=$?
     eventually sh -c "! grep ':176F 0100007F:.... 0[18]' /proc/net/tcp"
-    kill $! && wait $! 2>/dev/null
+    kill $!
+    wait $! 2>/dev/null
     return $status
 }
 
@@ -173,7 +174,7 @@ bytes_of() {
     local disk
     for disk; do
         cat "$disk/wait" >/dev/null && blixard cat "$(image_of "$disk")" >"$SCRATCH/read" &&
-            qemu-img convert "$SCRATCH/read" "$SCRATCH/raw" && od -An -tu1 -N1 "$SCRATCH/raw"
+            qemu-img convert "$SCRATCH/read" "$SCRATCH/raw" && od -An -tu1 -N1 "$SCRATCH/raw" || echo unreadable
     done | xargs
 }
 

@@ -1,5 +1,5 @@
 $ . $REPOSITORY/tests/transcripts/cluster/names.bash; start_outside; import_web; echo cordon >nodes/alpha/ctl
-$ ! blixard write ctl 'set domain=*.apps.example'; ! blixard write ctl 'set domain=example'; echo set domain=apps.example >ctl
+$ fails blixard write ctl 'set domain=*.apps.example'; fails blixard write ctl 'set domain=example'; echo set domain=apps.example >ctl
 ... give a DNS name in ASCII, such as apps.example, ...
 ... guests' pages would share it with the dashboard admin.example; choose another
 $ for user in ann bob; do as $user list >/dev/null; declare -x "${user^^}=$(blixard token issue $user 2>/dev/null)"; done; ann=(-H "Authorization: Bearer $ANN")
@@ -28,7 +28,7 @@ X-Forwarded-For: 10.98.0.1; X-Forwarded-Host: shop.example; X-Forwarded-Proto: h
 $ blixard snapshot create site warm --memory >/dev/null; blixard fork site/warm name=a.copy >/dev/null; value vms/a.copy url; get 81-2.apps.example
 https://81-2.apps.example
 This name is private. ...
-$ ! blixard set a.copy host=shop.example; ! as bob new vms image=tiny host=bob.example
+$ fails blixard set a.copy host=shop.example; fails as bob new vms image=tiny host=bob.example
 ... host=shop.example exists already on vm 1 (site)
 ... no permission...host=...
 
@@ -36,7 +36,7 @@ $ ! blixard set a.copy host=shop.example; ! as bob new vms image=tiny host=bob.e
 $ blixard set site public=no; blixard set a.copy public=yes; (cd $REPOSITORY/dashboard; nsenter -t $outside -n node test/names.js); blixard delete -f a.copy
 
 # A stream passes at once, and ends with its user.
-$ get site.apps.example/stream "${ann[@]}" -N >$SCRATCH/stream 2>/dev/null & eventually grep first $SCRATCH/stream; echo delete >users/ann/ctl; ! wait $!
+$ get site.apps.example/stream "${ann[@]}" -N >$SCRATCH/stream 2>/dev/null & eventually grep first $SCRATCH/stream; echo delete >users/ann/ctl; fails wait $!
 
 # One address cannot take all connections.
 $ blixard set site public=yes users=; (ulimit -n 2000; for _ in {1..1030}; do exec {fd}<>/dev/tcp/127.0.0.1/443; done; cat <&$fd; get 80-1.apps.example)
@@ -53,5 +53,5 @@ hello
 
 # A response that is cut does not pass for whole.
 $ curl -sN site.localhost/stream >$SCRATCH/cut & eventually grep first $SCRATCH/cut
-$ blixard kill site >/dev/null; ! wait $!; curl -sS site.localhost; clean_up
+$ blixard kill site >/dev/null; fails wait $!; curl -sS site.localhost; clean_up
 The VM is not running.

@@ -24,7 +24,8 @@ start_outside() {
         --address=/admin.example/10.98.0.1 --address=/apps.example/10.98.0.2 --address=/shop.example/10.98.0.3 \
         --address=/loop.any.example/127.0.0.1 --address=/link.any.example/169.254.7.7
     make_certificates 2>>"$SCRATCH/outside.log"
-    mkdir -p "$SCRATCH/www" && echo hello >"$SCRATCH/www/index.html"
+    mkdir -p "$SCRATCH/www"
+    echo hello >"$SCRATCH/www/index.html"
     cp "$REPOSITORY/tests/fixtures/outside/nginx.conf" "$SCRATCH"
     in_outside nginx -p "$SCRATCH" -c nginx.conf -e stderr
     in_outside socat TCP-LISTEN:22,fork,reuseaddr 'SYSTEM:echo greeting; cat'
@@ -50,7 +51,7 @@ add_packages() {
         mkdir -p "$SCRATCH/www/simple/hello/hello-1.dist-info" && cd "$_" || exit
         printf 'Metadata-Version: 2.1\nName: hello\nVersion: 1\n' >METADATA
         printf 'Wheel-Version: 1.0\nRoot-Is-Purelib: true\n' >WHEEL
-        touch RECORD && cd .. && python3 -m zipfile -c hello-1-py3-none-any.whl hello-1.dist-info
+        touch RECORD && cd .. && python3 -m zipfile -c hello-1-py3-none-any.whl hello-1.dist-info || exit
         git init -q -b main "$SCRATCH/www/repo" && cd "$_" || exit
         git -c user.name=a -c user.email=a@example.org commit -q --allow-empty -m cloned && git update-server-info
     )

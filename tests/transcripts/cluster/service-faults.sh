@@ -46,7 +46,7 @@ row
 41943040
 
 # The last image that worked outlasts its failed successors.
-$ guest db 'echo kept >/change'; for n in 1 2; do image bad$n "touch $n" '"Cmd": ["false"]'; blixard set db image=bad$n; blixard stop db; ! blixard start db --ready; done >/dev/null 2>&1
+$ guest db 'echo kept >/change'; for n in 1 2; do image bad$n "touch $n" '"Cmd": ["false"]'; blixard set db image=bad$n; blixard stop db; fails blixard start db --ready; done >/dev/null 2>&1
 $ blixard set db image=large; blixard start db >/dev/null; guest db 'cat /change'
 kept
 

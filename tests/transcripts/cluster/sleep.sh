@@ -29,7 +29,7 @@ hello
 1
 
 # No client undoes a person's suspend.
-$ falls_asleep site; blixard suspend site; get site.apps.example; ! blixard exec -n site -- true; clean_up
+$ falls_asleep site; blixard suspend site; get site.apps.example; fails blixard exec -n site -- true; clean_up
 site suspended
 The VM is not running.
 ... is not running ...

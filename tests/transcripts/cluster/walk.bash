@@ -72,7 +72,7 @@ continue_with_next() {
     # The copy must not have harmed its source.
     has vms/g pid "$pid" && blixard kill g && delete_g && blixard rename next g || return
     if [ -n "$store" ]; then blixard volume delete "$store" && store=$store_copy || return; fi
-    if [ -n "$copy" ]; then blixard volume delete "$volume" && volume=$copy; fi
+    if [ -n "$copy" ]; then blixard volume delete "$volume" && volume=$copy || return; fi
 }
 
 cancel_migration() {

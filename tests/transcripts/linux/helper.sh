@@ -17,7 +17,7 @@ owner ann
 $ cd / && as 1000 cat /n/blixard/me
 cat: /n/blixard/me: Operation not permitted
 [exit 1]
-$ /usr/bin/umount /n/blixard; for _ in $(seq 600); do [ $(relays) = 0 ] && break; sleep 0.1; done; relays
+$ /usr/bin/umount /n/blixard; for _ in $(seq 600); do [ $(relays) != 0 ] || break; sleep 0.1; done; relays
 0
 # From /etc/fstab, for another user, with a dead node first.
 $ chown 1000 ann.pem && echo "alpha!1,alpha!$port /n/blixard blixard identity=/ann.pem,_netdev,nofail,x-a=b 0 0" > /etc/fstab

@@ -8,10 +8,15 @@
 //! ```
 //!
 //! Every command of a step must succeed, unless an `[exit ...]` line follows. That lists the status of each earlier
-//! command that fails, and then the status of the last command. As with `set -e`, the shell does not report a failure
-//! after `!` or before `&&`, so such a check must be the last command of its step. A function, a subshell or a
-//! pipeline has only the status of its last command: join a function's commands with `&&`, and check a pipe's output.
+//! command that fails, and then the status of the last command. `fails COMMAND` expects a failure with any status.
+//!
+//! As with `set -e`, the shell does not report a failure after `!` or before `&&`, so a transcript is refused unless
+//! such a check ends its step or its function. A function, a subshell or a pipeline has only the status of its last
+//! command: join a function's commands with `&&`, and check a pipe's output.
 
+mod ignored_checks;
+
+use ignored_checks::ignored_checks;
 use std::path::Path;
 
 /// One command line and its expected results.
@@ -27,6 +32,8 @@ pub struct Step {
 const MARKER: &str = "--8<--";
 /// Stands for the trapped statuses in a shell without an ERR trap, such as dash.
 const NO_TRAP: &str = "unknown";
+/// Unlike `!`, a function triggers the ERR trap. 127 means that the command was not found.
+const FAILS: &str = r#"fails() { if "$@"; then echo "did not fail: $*"; return 1; else [ $? != 127 ]; fi; }"#;
 
 /// Parses a transcript file under tests/transcripts.
 pub fn load_steps(name: &str) -> Vec<Step> {
@@ -42,6 +49,8 @@ pub fn parse_steps(file: &str, text: &str) -> Vec<Step> {
         }
         if let Some(command) = line.strip_prefix("$ ") {
             let place = format!("{file}:{number}");
+            let ignored = ignored_checks(command);
+            assert!(ignored.is_empty(), "{place}: {ignored:?} cannot fail; use `fails`, `;` or `|| exit`");
             steps.push(Step { place, command: command.to_owned(), expected: Vec::new(), statuses: vec![0] });
             continue;
         }
@@ -61,7 +70,7 @@ fn parse_statuses(list: &str) -> Vec<u8> {
 /// Joins all commands into one script, with a marker after each.
 pub fn to_script(steps: &[Step]) -> String {
     let trap = r#"trap '_failed="$_failed $?"' ERR"#;
-    let mut script = format!("if ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
+    let mut script = format!("{FAILS}\nif ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
     for step in steps {
         script += &format!("{}\necho \"{MARKER} $?:$_failed${{_no_trap-}}\"; _failed=\n", step.command);
     }
@@ -152,14 +161,29 @@ fn every_status_is_checked() {
         differences(&steps, &String::from_utf8_lossy(&output.stdout)).is_empty()
     };
     for shell in ["bash", "zsh", "dash"] {
-        for text in ["$ true", "$ false\n[exit 1]\n$ true", "$ false; echo $?\n1\n[exit 1 0]"] {
+        for text in ["$ true", "$ fails false; true", "$ false\n[exit 1]\n$ true", "$ false; echo $?\n1\n[exit 1 0]"] {
             assert!(passes(shell, text), "{shell}: {text}");
         }
-        for text in ["$ false", "$ false\n...", "$ ! true", "$ true\n[exit 1]", "$ false; ! true\n[exit 1 0]", "$ exit"]
-        {
+        for text in [
+            "$ fails true; true",
+            "$ fails misspelt",
+            "$ false",
+            "$ false\n...",
+            "$ ! true",
+            "$ true\n[exit 1]",
+            "$ false; ! true\n[exit 1 0]",
+            "$ exit",
+        ] {
             assert!(!passes(shell, text), "{shell}: {text}");
         }
     }
     assert!(!passes("bash", "$ false; true"));
+    assert!(!passes("bash", "$ for n in 1 2; do fails test $n = 1; done >/dev/null"));
     assert!(!passes("zsh", "$ false; true"));
+}
+
+#[test]
+#[should_panic(expected = "cannot fail")]
+fn a_check_that_cannot_fail_is_refused() {
+    parse_steps("test", "$ ! true; true");
 }
