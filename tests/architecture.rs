@@ -88,6 +88,7 @@ const PURE: &[&str] = &[
     "cli::top::model",
     "cli::top::render",
     "engine::agent::leaks::compare",
+    "engine::agent::vm::decide",
     "engine::state",
     "ipam",
     "text",

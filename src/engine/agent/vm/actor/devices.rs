@@ -4,7 +4,7 @@ use super::{VM_RETRY_DELAY, VmActor};
 use crate::vm::hot_plug::LiveVm;
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::vm::device::{DeviceChange, PlugPhase};
-use blixard_engine_state::{State, Vm, VmReport};
+use blixard_engine_state::{Vm, VmReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::time::Duration;
@@ -15,11 +15,6 @@ use tokio_util::sync::CancellationToken;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl VmActor {
-    /// True if a start can open all of the VM's volumes.
-    pub(super) fn has_volumes(&self, state: &State, vm: &Vm) -> bool {
-        state.volumes.plugged_into(vm).all(|volume| volume.is_ready_on(self.shared.options.node))
-    }
-
     /// Waits for a change of the volumes, or fails the start if one of them will never be ready.
     pub(super) async fn await_volumes(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let state = self.shared.engine.state();

@@ -2,7 +2,7 @@
 
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, or_pending};
 use crate::operations::disk_job::{JobRun, members};
-use crate::vm::decide::VmStep;
+use crate::vm::decide::{VmStep, decide};
 use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::ROOT_DISK;
 use blixard_engine_state::{ActualState, DiskJob, DiskJobOutcome, DiskKey, Operation, Vm, VmReport};
@@ -57,9 +57,10 @@ impl VmActor {
 
     /// The VM, if its next step is still this job. The same job may have been cancelled and requested again.
     fn still_at(&mut self, job: DiskJob, operation: &Operation) -> Option<Arc<Vm>> {
-        let vm = self.shared.volumes.vm(self.id).ok()?;
+        let state = self.shared.engine.state();
+        let vm = state.vms.get(self.id)?.clone();
         let is_same = operation.id.is_none_or(|id| vm.operations.numbered(id).is_some());
-        (is_same && self.decide(&vm) == VmStep::DiskJob(job)).then_some(vm)
+        (is_same && decide(&state, &vm, &self.observe(&state, &vm)) == VmStep::DiskJob(job)).then_some(vm)
     }
 
     async fn await_disk_job_retry(

@@ -4,12 +4,13 @@ use super::owned::OwnedVm;
 use super::{VmActor, with_timeout};
 use crate::condition::Condition;
 use crate::network;
+use crate::vm::decide::assumed_vcpu_state;
 use crate::vm::resume;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
 use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
-use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmReport};
+use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -109,19 +110,8 @@ impl VmActor {
     }
 
     pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {
-        let states = self.shared.engine.state().vms.get(self.id).map(|vm| (vm.actual, vm.desired));
-        let counts_as_running = matches!(states, Some((ActualState::Running, _)));
-        let should_pause = matches!(states, Some((_, DesiredState::Paused)));
-        match with_timeout(instance.vcpu_state()).await {
-            // The exit will be observed next.
-            Err(HypervisorError::Gone) => VcpuState::Running,
-            // No pause was reported, so something else may have stopped the guest.
-            Ok(VcpuState::Paused) | Err(_) if counts_as_running => VcpuState::Inactive,
-            Ok(running) => running,
-            // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
-            Err(_) if should_pause => VcpuState::Running,
-            Err(_) => VcpuState::Paused,
-        }
+        let vm = self.shared.engine.state().vms.get(self.id).cloned();
+        assumed_vcpu_state(vm.as_deref(), with_timeout(instance.vcpu_state()).await)
     }
 
     /// Kills any process left by a failed start and removes the record. Returns false if cancelled first.

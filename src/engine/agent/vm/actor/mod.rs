@@ -21,16 +21,13 @@ mod report;
 mod service;
 mod write_fault;
 
-use super::decide::{
-    ObservedVm, StopPhase, VmStep, decide, grace_ms, next_device_change, replaces_lost_tap, stop_step,
-};
+use super::decide::{Observed, ObservedVm, TapState, VmStep, decide};
 use crate::{AgentShared, network};
 use blixard_engine_hypervisor::{HypervisorError, Instance, VcpuState, VmExit};
-use blixard_engine_state::{ActualState, Vm, VmId, VmReport};
-use blixard_util::mutants::{Mutant, injected};
+use blixard_engine_state::{ActualState, State, Vm, VmId, VmReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use owned::{OwnedVm, TapState};
+use owned::OwnedVm;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -81,27 +78,28 @@ impl VmActor {
             let Some(vm) = state.vms.get(self.id).cloned() else {
                 return Box::pin(self.abandon(&stop)).await;
             };
-            match self.decide(&vm) {
+            let step = decide(&state, &vm, &self.observe(&state, &vm));
+            match step {
                 VmStep::Finish => return Ok(()),
                 VmStep::Abandon => return Box::pin(self.abandon(&stop)).await,
-                VmStep::AwaitLease => {
-                    drop(state);
-                    Box::pin(self.wait_for_lease(&stop)).await?;
-                }
                 VmStep::Wait | VmStep::Retry => {
                     // Do not hold the state while waiting: it would keep all its objects alive.
                     drop(state);
                     self.wait(&vm, &stop, std::future::pending()).await?;
                 }
-                VmStep::Start if state.image_missing_on(&vm, self.shared.options.node).is_some() => {
+                VmStep::AwaitLease => {
+                    drop(state);
+                    Box::pin(self.wait_for_lease(&stop)).await?;
+                }
+                VmStep::AwaitImages => {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }
-                VmStep::Start if !self.has_volumes(&state, &vm) => {
+                VmStep::AwaitVolumes => {
                     drop(state);
                     Box::pin(self.await_volumes(&vm, &stop)).await?;
                 }
-                VmStep::Start if self.overdue_generation != vm.generation && vm.awaited_vm(&state).is_some() => {
+                VmStep::AwaitPredecessors => {
                     drop(state);
                     Box::pin(self.await_predecessors(vm.generation, &stop)).await?;
                 }
@@ -115,64 +113,31 @@ impl VmActor {
         }
     }
 
-    fn decide(&mut self, vm: &Vm) -> VmStep {
-        let is_local = vm.node == Some(self.shared.options.node);
+    /// Collects the input of [`decide`].
+    fn observe(&mut self, state: &State, vm: &Vm) -> Observed {
+        let node = self.shared.options.node;
         let has_lease = self.shared.lease.is_held();
         if vm.run.fenced && vm.actual == ActualState::Starting {
             self.shared.lease.require();
         }
-        let Some(owned) = &mut self.owned else {
-            let observed = match self.unreported_exit.as_deref().cloned() {
-                Some((generation, exit)) => ObservedVm::Exited { generation, exit },
-                None => {
-                    match vm.operations.migration().filter(|migration| migration.target == self.shared.options.node) {
-                        Some(migration) => return VmStep::Receive(migration),
-                        None => ObservedVm::Absent,
-                    }
-                }
-            };
-            return decide(vm, &observed, 0, is_local, has_lease);
+        let process = if let Some((generation, exit)) = self.known_exit() {
+            ObservedVm::Exited { generation, exit: exit.clone() }
+        } else if let Some(owned) = &mut self.owned {
+            ObservedVm::Alive(owned.observe(state, vm, node))
+        } else {
+            ObservedVm::Absent
         };
-        let is_copy = owned.migration_epoch != vm.run.migration_epoch;
-        let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { is_local };
-        let (generation, pid) = (owned.generation, owned.instance.record().pid);
-        if let Some(exit) = &owned.exit {
-            return decide(vm, &ObservedVm::Exited { generation, exit: VmExit::clone(exit) }, pid, is_local, has_lease);
-        }
-        if owned.stop_phase == StopPhase::PowerDown {
-            // A later stop may have shortened the grace period.
-            let grace_ms = grace_ms(vm, generation);
-            if let Some(at) = &mut owned.deadline
-                && grace_ms < owned.grace_ms
-            {
-                *at = at.checked_sub(Duration::from_millis(owned.grace_ms - grace_ms)).unwrap_or_else(Instant::now);
-                owned.grace_ms = grace_ms;
-            }
-        }
-        if owned.is_stopping() && owned.deadline.is_none_or(|at| at <= Instant::now()) {
-            owned.stop_phase = StopPhase::Overdue;
-        }
-        if owned.tap != TapState::Intact && is_local && replaces_lost_tap(vm, generation) {
-            owned.tap = TapState::Replacing;
-            return stop_step(owned.stop_phase, false);
-        }
-        let alive = ObservedVm::Alive { generation, running: owned.running, stop_phase: owned.stop_phase };
-        let step = decide(vm, &alive, pid, is_local, has_lease);
-        let is_steady = matches!(step, VmStep::Wait | VmStep::DiskJob(_) | VmStep::Send(_))
-            && owned.stop_phase == StopPhase::NotRequested
-            && generation == vm.generation;
-        let state = self.shared.engine.state();
-        owned.awaits_image = vm.run.device_round.is_some() && state.is_fetching_image(vm, self.shared.options.node);
-        match next_device_change(&state, vm, owned.awaits_image) {
-            _ if !is_steady || owned.device_retry.is_some() => step,
-            None if owned.has_devices => step,
-            change => VmStep::Devices(change),
-        }
+        let migration_epoch = self.owned.as_ref().map(|owned| owned.migration_epoch);
+        Observed { node, has_lease, overdue_generation: self.overdue_generation, migration_epoch, process }
     }
 
     async fn act(&mut self, step: VmStep, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let instance = || self.owned.as_ref().map(|owned| owned.instance.clone());
         match step {
+            VmStep::ReplaceTap => {
+                self.owned.iter_mut().for_each(|owned| owned.tap = TapState::Replacing);
+                Ok(())
+            }
             VmStep::PowerDown => while_connected(instance(), self.power_down(vm)).await,
             VmStep::Kill => self.kill().await,
             VmStep::Pause | VmStep::Resume => while_connected(instance(), self.set_running(stop)).await,
@@ -189,9 +154,15 @@ impl VmActor {
             VmStep::Devices(change) => self.change_devices(vm, change, stop).await,
             VmStep::Send(migration) => self.send(vm, migration, stop).await,
             VmStep::Receive(migration) => self.receive(vm, migration, stop).await,
-            VmStep::Start | VmStep::Wait | VmStep::AwaitLease | VmStep::Retry | VmStep::Finish | VmStep::Abandon => {
-                Ok(())
-            }
+            VmStep::Start
+            | VmStep::Wait
+            | VmStep::AwaitLease
+            | VmStep::AwaitImages
+            | VmStep::AwaitVolumes
+            | VmStep::AwaitPredecessors
+            | VmStep::Retry
+            | VmStep::Finish
+            | VmStep::Abandon => Ok(()),
         }
     }
 

@@ -1,23 +1,15 @@
 //! The state that an actor keeps about the VM process that it owns.
 
 use super::or_pending;
-use crate::vm::decide::StopPhase;
+use crate::vm::decide::{LiveProcess, StopPhase, TapState, grace_ms};
 use crate::vm::resume::SharedTemplate;
 use blixard_engine_hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
-use blixard_engine_state::VirtualHardware;
+use blixard_engine_state::{NodeId, State, VirtualHardware, Vm};
 use blixard_util::task::LinkedTask;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
-
-/// The condition of a process's tap. QEMU cannot be given another, so only a new process restores the guest's network.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TapState {
-    Intact,
-    Lost,
-    /// The process is being stopped because of the loss.
-    Replacing,
-}
 
 /// The VM instance that an actor owns.
 pub(super) struct OwnedVm {
@@ -88,6 +80,36 @@ impl OwnedVm {
             awaits_image: false,
             template: None,
             exit: None,
+        }
+    }
+
+    pub(super) fn observe(&mut self, state: &State, vm: &Vm, node: NodeId) -> LiveProcess {
+        self.update_stop_timer(grace_ms(vm, self.generation));
+        // The actor's next wait must watch for the image, even if that arrives in between.
+        self.awaits_image = vm.run.device_round.is_some() && state.is_fetching_image(vm, node);
+        LiveProcess {
+            generation: self.generation,
+            pid: self.instance.record().pid,
+            running: self.running,
+            stop_phase: self.stop_phase,
+            tap: self.tap,
+            has_devices: self.has_devices,
+            awaits_device_retry: self.device_retry.is_some(),
+            awaits_image: self.awaits_image,
+        }
+    }
+
+    fn update_stop_timer(&mut self, grace_ms: u64) {
+        // A later stop may have shortened the grace period.
+        if self.stop_phase == StopPhase::PowerDown
+            && grace_ms < self.grace_ms
+            && let Some(at) = &mut self.deadline
+        {
+            *at = at.checked_sub(Duration::from_millis(self.grace_ms - grace_ms)).unwrap_or_else(Instant::now);
+            self.grace_ms = grace_ms;
+        }
+        if self.is_stopping() && self.deadline.is_none_or(|at| at <= Instant::now()) {
+            self.stop_phase = StopPhase::Overdue;
         }
     }
 

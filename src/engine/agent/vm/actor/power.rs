@@ -2,12 +2,11 @@
 
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, sleep_until, with_timeout};
 use crate::condition::Condition;
-use crate::vm::decide::{StopPhase, grace_ms};
+use crate::vm::decide::{StopPhase, VcpuChange, grace_ms, vcpu_change};
 use crate::vm::teardown::{SearchScope, kill_processes};
 use blixard_engine_hypervisor::{HypervisorError, VcpuState};
-use blixard_engine_state::{ActualState, DesiredState, Vm};
+use blixard_engine_state::Vm;
 use futures::FutureExt;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -71,18 +70,21 @@ impl VmActor {
         loop {
             let Some(owned) = &self.owned else { return Ok(()) };
             let (instance, generation) = (owned.instance.clone(), owned.generation);
-            let Some(wanted) =
-                desired_run_state(self.shared.engine.state().vms.get(self.id).map(Arc::as_ref), generation)
-            else {
-                return Ok(());
-            };
-            let (should_run, is_inactive) = (wanted == VcpuState::Running, owned.running == VcpuState::Inactive);
+            let running = owned.running;
+            let change =
+                self.shared.engine.state().vms.get(self.id).and_then(|vm| vcpu_change(vm, generation, running));
+            let Some(change) = change else { return Ok(()) };
+            let should_run = change == VcpuChange::Resume;
+            let wanted = if should_run { VcpuState::Running } else { VcpuState::Paused };
             let command = async {
-                // A paused guest needs active disks too: QEMU aborts when an inactive one is resized.
-                if should_run || is_inactive {
-                    instance.resume().await?;
+                match change {
+                    VcpuChange::Resume => instance.resume().await,
+                    VcpuChange::Pause => instance.pause().await,
+                    VcpuChange::ResumeBeforePause => {
+                        instance.resume().await?;
+                        instance.pause().await
+                    }
                 }
-                if should_run { Ok(()) } else { instance.pause().await }
             };
             let result = tokio::select! {
                 biased;
@@ -92,7 +94,7 @@ impl VmActor {
                     return Ok(());
                 }
                 result = with_timeout(command) => result,
-                () = self.wait_until(|vm| desired_run_state(Some(vm), generation) != Some(wanted)) => continue,
+                () = self.wait_until(|vm| vcpu_change(vm, generation, running) != Some(change)) => continue,
             };
             let Err(error) = result else {
                 self.owned.iter_mut().for_each(|owned| owned.running = wanted);
@@ -115,15 +117,5 @@ impl VmActor {
                 return Ok(());
             }
         }
-    }
-}
-
-/// The desired vCPU state, or `None` if this generation should not keep running.
-fn desired_run_state(vm: Option<&Vm>, generation: u64) -> Option<VcpuState> {
-    let vm = vm.filter(|vm| vm.generation == generation)?;
-    match (vm.actual, vm.desired) {
-        (ActualState::Running | ActualState::Paused, DesiredState::Paused) => Some(VcpuState::Paused),
-        (ActualState::Running | ActualState::Paused, DesiredState::Running) => Some(VcpuState::Running),
-        _ => None,
     }
 }

@@ -1,21 +1,72 @@
 //! The VM actor's decision function: a pure mapping from desired and observed state to the next step.
 
+#[cfg(test)]
+mod tests;
+
 use crate::condition::Condition;
-use blixard_engine_hypervisor::{VcpuState, VmExit};
+use blixard_engine_hypervisor::{HypervisorError, VcpuState, VmExit};
 use blixard_engine_state::vm::device::{DeviceChange, Plug, PlugPhase};
 use blixard_engine_state::volume::named::VolumeState;
-use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, RestartPolicy, State, Vm, VmReport};
+use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, NodeId, RestartPolicy, State, Vm, VmReport};
 use blixard_util::mutants::{Mutant, injected};
+
+/// What the actor knows besides the replicated state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Observed {
+    /// The actor's node.
+    pub(crate) node: NodeId,
+    pub(crate) has_lease: bool,
+    /// The last generation that has waited in vain for `after=`.
+    pub(crate) overdue_generation: u64,
+    /// That of the process that the actor owns, if any.
+    pub(crate) migration_epoch: Option<u64>,
+    pub(crate) process: ObservedVm,
+}
 
 /// The state of the VM's process, as the actor observes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ObservedVm {
     /// No process.
     Absent,
-    /// A live process.
-    Alive { generation: u64, running: VcpuState, stop_phase: StopPhase },
+    Alive(LiveProcess),
     /// The process has exited, and the exit has not been reported yet.
-    Exited { generation: u64, exit: VmExit },
+    Exited {
+        generation: u64,
+        exit: VmExit,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LiveProcess {
+    pub(crate) generation: u64,
+    pub(crate) pid: u32,
+    pub(crate) running: VcpuState,
+    pub(crate) stop_phase: StopPhase,
+    pub(crate) tap: TapState,
+    /// It is known to have all its plugged devices and their limits.
+    pub(crate) has_devices: bool,
+    /// A change of devices has failed, and its retry is not due yet.
+    pub(crate) awaits_device_retry: bool,
+    /// A change of its media waits for the image.
+    pub(crate) awaits_image: bool,
+}
+
+/// The condition of a process's tap. QEMU cannot be given another, so only a new process restores the guest's network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TapState {
+    Intact,
+    Lost,
+    /// The process is being stopped because of the loss.
+    Replacing,
+}
+
+/// The commands that bring the vCPUs to their desired state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VcpuChange {
+    Resume,
+    Pause,
+    /// A paused guest needs active disks too, because QEMU aborts when an inactive one is resized.
+    ResumeBeforePause,
 }
 
 /// How far a stop has progressed.
@@ -35,6 +86,14 @@ pub(crate) enum StopPhase {
 pub(crate) enum VmStep {
     /// Start this generation.
     Start,
+    /// Wait until this node has the images for the start.
+    AwaitImages,
+    /// Wait until the start can open all of the VM's volumes.
+    AwaitVolumes,
+    /// Wait for the VMs of `after=`.
+    AwaitPredecessors,
+    /// Give up the process that has lost its tap, so that its exit counts as a crash.
+    ReplaceTap,
     /// Ask the guest to power off.
     PowerDown,
     /// Kill the process.
@@ -72,30 +131,83 @@ pub(crate) enum VmStep {
     Abandon,
 }
 
-/// Chooses the next step. `pid` is the owned process, if any. `is_local` is whether the VM is placed on this node,
-/// and the process is not a copy that a migration has left behind.
-pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, has_lease: bool) -> VmStep {
-    match observed {
-        ObservedVm::Absent if !is_local => VmStep::Abandon,
+/// Chooses the next step.
+pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
+    // A copy that a migration has left behind is not the VM's process, even if the VM has returned to this node.
+    let is_copy = observed.migration_epoch.is_some_and(|epoch| epoch != vm.run.migration_epoch);
+    let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { vm.node == Some(observed.node) };
+    match &observed.process {
+        ObservedVm::Absent => match vm.operations.migration() {
+            Some(migration) if migration.target == observed.node => VmStep::Receive(migration),
+            _ if !is_local => VmStep::Abandon,
+            _ => decide_without_process(state, vm, observed),
+        },
         ObservedVm::Exited { .. } if !is_local => VmStep::Release(None),
-        // The VM may already be running elsewhere.
-        ObservedVm::Alive { stop_phase, .. } if !is_local => stop_step(*stop_phase, true),
         ObservedVm::Exited { generation, exit } => {
             VmStep::Release((*generation == vm.generation).then(|| exit_report(vm, exit)))
         }
-        ObservedVm::Alive { generation, .. } if *generation != vm.generation && injected(Mutant::OldMachine) => {
-            VmStep::Wait
+        // The VM may already be running elsewhere.
+        ObservedVm::Alive(process) if !is_local => stop_step(process.stop_phase, true),
+        ObservedVm::Alive(process) => decide_with_process(state, vm, process),
+    }
+}
+
+fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep {
+    if process.generation != vm.generation {
+        if injected(Mutant::OldMachine) {
+            return VmStep::Wait;
         }
-        ObservedVm::Alive { generation, stop_phase, .. } if *generation != vm.generation => {
-            stop_step(*stop_phase, grace_ms(vm, *generation) == 0)
-        }
-        ObservedVm::Alive { running, stop_phase, .. } => decide_with_process(vm, *running, *stop_phase, pid),
-        ObservedVm::Absent => decide_without_process(vm, has_lease),
+        return stop_step(process.stop_phase, grace_ms(vm, process.generation) == 0);
+    }
+    match process.tap {
+        TapState::Lost if replaces_lost_tap(vm) => return VmStep::ReplaceTap,
+        TapState::Replacing if replaces_lost_tap(vm) => return stop_step(process.stop_phase, false),
+        _ => {}
+    }
+    let step = lifecycle_step(vm, process);
+    let is_steady = matches!(step, VmStep::Wait | VmStep::DiskJob(_) | VmStep::Send(_))
+        && process.stop_phase == StopPhase::NotRequested;
+    if !is_steady || process.awaits_device_retry {
+        return step;
+    }
+    match next_device_change(state, vm, process.awaits_image) {
+        None if process.has_devices => step,
+        change => VmStep::Devices(change),
+    }
+}
+
+/// The vCPU state to assume after the hypervisor has given this answer.
+pub(crate) fn assumed_vcpu_state(vm: Option<&Vm>, answer: Result<VcpuState, HypervisorError>) -> VcpuState {
+    let counts_as_running = vm.is_some_and(|vm| vm.actual == ActualState::Running);
+    let should_pause = vm.is_some_and(|vm| vm.desired == DesiredState::Paused);
+    match answer {
+        // The exit will be observed next.
+        Err(HypervisorError::Gone) => VcpuState::Running,
+        // No pause was reported, so something else may have stopped the guest.
+        Ok(VcpuState::Paused) | Err(_) if counts_as_running => VcpuState::Inactive,
+        Ok(running) => running,
+        // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
+        Err(_) if should_pause => VcpuState::Running,
+        Err(_) => VcpuState::Paused,
+    }
+}
+
+/// What the steps `Pause` and `Resume` send, or None if this generation should not keep running. There is a command
+/// even if the vCPUs seem to be as desired, because an interrupted command may still take effect.
+pub(crate) fn vcpu_change(vm: &Vm, generation: u64, running: VcpuState) -> Option<VcpuChange> {
+    if vm.generation != generation || !matches!(vm.actual, ActualState::Running | ActualState::Paused) {
+        return None;
+    }
+    match vm.desired {
+        DesiredState::Running => Some(VcpuChange::Resume),
+        DesiredState::Paused if running == VcpuState::Inactive => Some(VcpuChange::ResumeBeforePause),
+        DesiredState::Paused => Some(VcpuChange::Pause),
+        _ => None,
     }
 }
 
 /// The next change to a running VM's devices that waits neither for a volume nor for an image.
-pub(crate) fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<DeviceChange> {
+fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<DeviceChange> {
     let is_due = |plug: &&Plug| {
         plug.volume().and_then(|id| state.volumes.get(id)).is_none_or(|volume| match plug.phase {
             PlugPhase::Adding => !state.is_volume_changing(volume, Some(vm)),
@@ -139,13 +251,12 @@ pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
 
 /// Whether a process that has lost its tap is shut down, for the restart policy to replace it. A VM that would not be
 /// restarted keeps running without a network, and a paused one keeps its memory until it is resumed.
-pub(crate) fn replaces_lost_tap(vm: &Vm, generation: u64) -> bool {
-    (vm.generation, vm.actual, vm.desired) == (generation, ActualState::Running, DesiredState::Running)
-        && vm.spec.restart != RestartPolicy::Never
+fn replaces_lost_tap(vm: &Vm) -> bool {
+    (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Running) && vm.spec.restart != RestartPolicy::Never
 }
 
 /// The stop sequence: request power-off, wait, kill.
-pub(crate) fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
+fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
     match stop_phase {
         StopPhase::Kill => VmStep::Wait,
         _ if force => VmStep::Kill,
@@ -155,7 +266,9 @@ pub(crate) fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
     }
 }
 
-fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
+/// The step for the process of the current generation, apart from its tap and its devices.
+fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
+    let LiveProcess { running, stop_phase, pid, .. } = *process;
     match vm.actual {
         ActualState::Stopping => {
             match (stop_step(stop_phase, grace_ms(vm, vm.generation) == 0), vm.operations.disk_job()) {
@@ -197,7 +310,7 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
     }
 }
 
-fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
+fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
     match (vm.operations.disk_job(), vm.actual) {
         // The exit is reported first.
         (None, _) | (_, ActualState::Running | ActualState::Paused | ActualState::Stopping) => {}
@@ -211,9 +324,7 @@ fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
             VmStep::FetchDisk
         }
         ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
-        // The fence would prevent the start. Waiting for the lease does not count as a failure.
-        ActualState::Starting if vm.run.fenced && !has_lease => VmStep::AwaitLease,
-        ActualState::Starting => VmStep::Start,
+        ActualState::Starting => start_step(state, vm, observed),
         ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
             message: "its process is gone and no exit status was recorded: check the host's log, then start it"
                 .to_owned(),
@@ -223,5 +334,21 @@ fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
         ActualState::Deleting => VmStep::Remove,
         ActualState::Failed if vm.retries.due_ms.is_some() => VmStep::Retry,
         ActualState::Defined | ActualState::Stopped | ActualState::Failed | ActualState::Waiting => VmStep::Finish,
+    }
+}
+
+/// The start, or the first thing that it has to wait for.
+fn start_step(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
+    if vm.run.fenced && !observed.has_lease {
+        // The fence would prevent the start. Waiting for the lease does not count as a failure.
+        VmStep::AwaitLease
+    } else if state.image_missing_on(vm, observed.node).is_some() {
+        VmStep::AwaitImages
+    } else if !state.volumes.plugged_into(vm).all(|volume| volume.is_ready_on(observed.node)) {
+        VmStep::AwaitVolumes
+    } else if observed.overdue_generation != vm.generation && vm.awaited_vm(state).is_some() {
+        VmStep::AwaitPredecessors
+    } else {
+        VmStep::Start
     }
 }
