@@ -1,6 +1,7 @@
 //! `/schema`: the attribute and verb tables as JSON, for clients that generate forms.
 
 mod fields;
+mod offers;
 mod subjects;
 
 use super::core::table::{KindTable, RequestContext};
@@ -43,6 +44,7 @@ fn schema() -> Value {
         "new": by_kind(&creatable, |kind| kind.attributes().iter().map(attribute).collect()),
         "fields": by_kind(&creatable, fields_of_new),
         "verbs": by_kind(&kinds, verbs_of),
+        "call": by_kind(&kinds, |kind| kind.object_files.iter().any(|file| file.name == "call").into()),
         "reset": by_kind(&kinds, resets_of),
         "subjects": by_kind(&kinds, subjects_of),
     })
@@ -78,7 +80,13 @@ fn verbs_of(kind: &KindTable) -> Value {
             let doc = shared.cloned().unwrap_or_else(|| AttributeDoc::new(name, "NAME", ""));
             fields.extend(field(kind, verb.name, doc));
         }
-        verbs.push(json!({ "name": verb.name, "help": verb.help, "attributes": verb.attributes, "fields": fields }));
+        verbs.push(json!({
+            "name": verb.name,
+            "help": verb.help,
+            "attributes": verb.attributes,
+            "fields": fields,
+            "offers": offers::of(kind.name, verb.name),
+        }));
     }
     verbs.into()
 }
@@ -100,6 +108,7 @@ fn field(kind: &KindTable, verb: &str, mut doc: AttributeDoc) -> Option<Value> {
         "range": doc.bounds,
         "help": help.trim_end_matches("; required"),
         "required": row.is_required || verb == "new" && help.split("; ").any(|clause| clause == "required"),
+        "admins_only": help.split("; ").any(|clause| clause == "admins only"),
         "control": control(&doc, &row),
         "keywords": doc.keywords(),
         "choices": row.choices,

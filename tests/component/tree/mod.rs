@@ -14,6 +14,7 @@ mod http;
 mod http_browser;
 mod jobs;
 mod metrics;
+mod offers;
 mod privacy;
 mod quotas;
 mod schema;
