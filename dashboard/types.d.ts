@@ -31,10 +31,27 @@ interface Command extends Write {
   shell: string;
 }
 
+/** A write to the ctl file of `object`, whose `call` takes the same line. */
+interface VerbCommand extends Command {
+  object: string;
+}
+
+/** What has become of a verb that has not failed. */
+interface Reply {
+  /** False if it is only known to be committed. */
+  isDone: boolean;
+  /** The path of a new object. */
+  created?: string;
+  warnings: string[];
+}
+
 /** What a form does for one shell command. */
 interface Step {
   shell: string;
-  run(signal: AbortSignal): Promise<unknown>;
+  /** `show` goes to a page, unless the user has left the form. */
+  run(signal: AbortSignal, show: (path: string) => void): Promise<unknown>;
+  /** The node does the work, so the form can be closed instead of interrupted. */
+  isOnNode?: boolean;
   /** Describes a step that takes a while. Only such a step can be interrupted. */
   activity?: string;
   /** Shown in place of the activity. */
@@ -49,6 +66,7 @@ type Kind = CreatedKind | "nodes" | "queues";
 interface Schema {
   fields: Record<CreatedKind, Field[]>;
   verbs: Record<Kind, Verb[]>;
+  call: Record<Kind, boolean>;
   subjects: Record<Kind, Subject[]>;
   reset: Record<Kind, Fields>;
 }
@@ -61,6 +79,7 @@ interface Field {
   default?: string | null;
   range?: string | null;
   required?: boolean;
+  admins_only?: boolean;
   keywords?: string[];
   choices?: string | null;
   formats?: string[] | null;
@@ -77,6 +96,13 @@ interface Verb {
   name: string;
   help: string;
   fields: Field[];
+  offers: VerbOffer[];
+}
+
+/** Conditions on a `status`: the values that a key may have, or whether it is present. The verb then needs `with`. */
+interface VerbOffer {
+  when: Record<string, string[] | boolean>;
+  with: Fields;
 }
 
 /** The object that a verb goes to. `object` is its path, and `name` is for titles. */

@@ -2,7 +2,9 @@
 // tests/system/node/dashboard.rs starts the node and runs this.
 
 import assert from "node:assert/strict";
+import { dismissAnnouncements } from "./page.js";
 import * as appearance from "./steps/appearance.js";
+import * as calls from "./steps/calls.js";
 import * as cluster from "./steps/cluster.js";
 import * as lists from "./steps/lists.js";
 import * as operator from "./steps/operator.js";
@@ -42,8 +44,12 @@ const STEPS = [
   operator.editNetworkRules,
   operator.restoreCopyFromBackupsPage,
   cluster.cancelOperation,
+  calls.backupOutlastsItsPage,
   cluster.forgetNamesItsLosses,
   appearance.everyPageIsAccessibleAndFits,
+  calls.waitingCallsLeaveThePageUsable,
+  calls.stopSleepingVm,
+  calls.verbsFallBackToCtl,
   vms.typeAtTheConsole,
   sessions.offersFollowRights,
 ];
@@ -58,6 +64,7 @@ try {
   for (const step of STEPS) {
     console.log(step.name);
     await step(tab);
+    await dismissAnnouncements(tab);
     assert.deepEqual(pageErrors, []);
   }
 } catch (error) {

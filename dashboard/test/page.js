@@ -45,6 +45,12 @@ export async function submit(page, label) {
   if (refusal) throw new Error(refusal);
 }
 
+/** Announcements cover a corner of the page. @param {Page} page */
+export async function dismissAnnouncements(page) {
+  const buttons = page.locator(".announcement button");
+  while (await buttons.count() > 0) await buttons.evaluateAll(([first]) => first?.dispatchEvent(new Event("click")));
+}
+
 /** @param {Page} page @param {string} user */
 export async function switchUser(page, user) {
   await press(page, "Log out");

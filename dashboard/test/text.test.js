@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 import { assignmentsOf } from "../public/forms/assignments.js";
+import { CallFailure, parseReply } from "../public/tree/call.js";
 import { createCommand, restoreCommand, verbCommand } from "../public/tree/commands.js";
 import {
   parseAttributes, parseBackupName, parseEvents, parseFields, parseSize, parseTable, splitWords,
@@ -88,4 +89,12 @@ test("a form sends changes, and resets what is cleared", () => {
   const object = { current: { same: "1", vlan: "7", mtu: "1500" }, resets: { vlan: "0" } };
   const sent = assignmentsOf(fields, { same: "1", vlan: "", mtu: "", allow: "22\n 80\n" }, object);
   assert.deepEqual(sent, [["vlan", "0"], ["allow", "22"], ["allow", "80"]]);
+});
+
+test("only a reply with `done` is a success", () => {
+  const done = { isDone: true, created: "vms/7", warnings: ["a b", "c"] };
+  assert.deepEqual(parseReply("created vms/7\nwarning a b\nwarning c\ndone\n"), done);
+  assert.equal(parseReply("failed EOPNOTSUPP upgrade first\n"), undefined);
+  assert.throws(() => parseReply("operation 1\nfailed EIO not done\n"), new CallFailure("not done"));
+  for (const text of ["", "operation 1\n", "unknown done\n"]) assert.throws(() => parseReply(text), /is unknown/);
 });

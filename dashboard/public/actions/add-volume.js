@@ -2,7 +2,7 @@
 
 import { pick } from "../forms/assignments.js";
 import { FormDialog } from "../forms/dialog.js";
-import { writeStep } from "../forms/steps.js";
+import { callStep, writeStep } from "../forms/steps.js";
 import { schema } from "../live/cluster.js";
 import { me } from "../live/connection.js";
 import { useStore } from "../live/store.js";
@@ -25,7 +25,7 @@ export function AddVolumeDialog({ vm }) {
       const { name = "NAME" } = Object.fromEntries(assignments);
       return [
         writeStep(createCommand("volumes", [...assignments, ...owner])),
-        writeStep(verbCommand(`vms/${vm.id}`, "attach", [["volume", name]])),
+        callStep(`Add volume: ${name}`, verbCommand(`vms/${vm.id}`, "attach", [["volume", name]])),
       ];
     },
   });

@@ -1,13 +1,13 @@
 // Saves one VM into the directory of a plan that covers it.
 
 import { FormDialog } from "../forms/dialog.js";
-import { backupsByPlan } from "../live/backups.js";
-import { askPlan } from "../tree/client.js";
+import { Store } from "../live/store.js";
 import { shellLine, vmWord } from "../tree/commands.js";
 import { el } from "../ui/element.js";
 import { vmName } from "../ui/format.js";
 import { announce } from "../ui/overlays.js";
 import { h } from "../vendor/preact.js";
+import { FormProgress, requestInBackground, requestOfOlderNode, worksInBackground } from "./plan-request.js";
 
 /** @param {{vm: Fields, plans: string[]}} props */
 export function BackUpDialog({ vm, plans }) {
@@ -24,13 +24,17 @@ export function BackUpDialog({ vm, plans }) {
 
 /** @param {Fields} vm @param {string} plan @returns {Step} */
 function saveStep(vm, plan) {
+  const command = { path: `backups/${plan}/save`, line: `vm=${vm.id}` };
+  const progress = new Store({});
   return {
     shell: shellLine(["backup", vmWord(vm), "--plan", plan]),
     activity: "Backing up",
+    isOnNode: true,
+    progress: h(FormProgress, { progress }),
     run: async (signal) => {
-      const { notes } = await askPlan({ path: `backups/${plan}/save`, line: `vm=${vm.id}` }, signal);
-      // No event follows the writing of a manifest.
-      backupsByPlan.reload();
+      const { notes } = await worksInBackground(plan)
+        ? await requestInBackground(plan, command, progress)
+        : await requestOfOlderNode(command, signal);
       announce(`${vmName(vm)} is backed up`, notes);
     },
   };

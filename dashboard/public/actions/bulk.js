@@ -1,47 +1,82 @@
 // The verbs for a selection of VMs.
 
 import { FormDialog } from "../forms/dialog.js";
-import { readEach } from "../live/cluster.js";
-import { execute, messageOf } from "../tree/client.js";
+import { readEach, schema } from "../live/cluster.js";
+import { useStore } from "../live/store.js";
+import { call } from "../tree/call.js";
+import { messageOf } from "../tree/client.js";
 import { shellLine, verbCommand, vmWord } from "../tree/commands.js";
 import { el } from "../ui/element.js";
 import { capitalised, plural, vmName } from "../ui/format.js";
 import { button, notice } from "../ui/layout.js";
-import { openDialog } from "../ui/overlays.js";
+import { announceReply, openDialog } from "../ui/overlays.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
-import { isOffered } from "./offers.js";
+import { offerFor } from "./offers.js";
 import { isDestructive, VM_WARNINGS } from "./verb-form.js";
 
 const VERBS = ["start", "stop", "restart", "kill", "delete"];
+/** Each call has a websocket, of which Firefox allows 200. */
+const CALLS_MAX = 100;
 
-/** Each verb goes to those of the VMs that can take it. @param {Fields[]} rows */
-export function bulkVerbs(rows) {
-  return rows.length > 0 && el(".toolbar",
+/** @typedef {{vm: Fields, command: VerbCommand}} Order */
+
+/** @param {Fields[]} rows */
+export const bulkVerbs = (rows) => rows.length > 0 && h(BulkVerbs, { rows });
+
+/** @param {{rows: Fields[]}} props */
+function BulkVerbs({ rows }) {
+  const known = useStore(schema).data?.verbs.vms ?? [];
+  return el(".toolbar",
     el("span.muted", `${plural(rows.length, "VM")} selected`),
     el(".row", VERBS.map((verb) => {
-      const selected = rows.filter((vm) => isOffered("vms", verb, vm));
+      const selected = known.filter(({ name }) => name === verb).flatMap((found) => ordersOf(found, rows));
       return selected.length > 0 && button(verb, capitalised(verb), () => openDialog(BulkDialog, { verb, selected }));
     })),
   );
 }
 
-/** @param {{verb: string, selected: Fields[]}} props */
+/** A verb goes to the VMs that take it without force. @param {Verb} verb @param {Fields[]} rows @returns {Order[]} */
+function ordersOf(verb, rows) {
+  return rows.flatMap((vm) => {
+    const offer = offerFor("vms", verb, vm);
+    if (!offer || offer.with.force) return [];
+    return [{ vm, command: verbCommand(`vms/${vm.id}`, verb.name, Object.entries(offer.with)) }];
+  });
+}
+
+/** @param {{verb: string, selected: Order[]}} props */
 function BulkDialog({ verb, selected }) {
-  const [vms, setVms] = useState(selected);
-  const run = async () => {
-    const errors = await readEach(vms.map(({ id }) => `vms/${id}`), (vm) =>
-      execute(verbCommand(vm, verb)).then(() => "", messageOf));
-    if (!errors.some(Boolean)) return;
-    // Another attempt must not repeat what has succeeded.
-    setVms(vms.filter((_, index) => errors[index]));
-    throw new Error(errors.filter(Boolean).join("; "));
+  const [orders, setOrders] = useState(selected);
+  const vms = orders.map(({ vm }) => vm);
+  const title = `${capitalised(verb)} ${plural(vms.length, "VM")}`;
+  /** @param {AbortSignal} signal */
+  const run = async (signal) => {
+    /** @type {Reply[]} */
+    const replies = [];
+    const errors = await readEach(orders, async ({ vm, command }) => {
+      try {
+        signal.throwIfAborted();
+        replies.push(await call(command));
+        return "";
+      } catch (error) {
+        return `${vmName(vm)}: ${messageOf(error)}`;
+      }
+    }, CALLS_MAX);
+    if (errors.some(Boolean)) {
+      // Another attempt must not repeat what has succeeded.
+      setOrders(orders.filter((_, index) => errors[index]));
+      throw new Error(errors.filter(Boolean).join("\n"));
+    }
+    const warnings = replies.flatMap((reply) => reply.warnings);
+    announceReply(title, { isDone: replies.every(({ isDone }) => isDone), warnings });
   };
+  const shell = shellLine([verb, ...vms.map(vmWord)]);
   return h(FormDialog, {
-    title: `${capitalised(verb)} ${plural(vms.length, "VM")}`,
+    title,
     intro: [el("p", vms.map(vmName).join(", ")), notice(VM_WARNINGS[verb], "warn")],
     submitLabel: capitalised(verb),
     isDestructive: isDestructive(verb),
-    toSteps: () => [{ shell: shellLine([verb, ...vms.map(vmWord)]), run }],
+    toSteps: () => [{ shell, activity: "Waiting for the outcomes", isOnNode: orders.length <= CALLS_MAX, run }],
   });
 }

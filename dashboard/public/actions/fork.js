@@ -2,15 +2,15 @@
 
 import { pick } from "../forms/assignments.js";
 import { FormDialog } from "../forms/dialog.js";
-import { readTable, schema } from "../live/cluster.js";
+import { schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { execute, read, settled } from "../tree/client.js";
+import { call } from "../tree/call.js";
+import { execute, settled } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand, vmWord } from "../tree/commands.js";
-import { parseFields } from "../tree/parse.js";
 import { el } from "../ui/element.js";
 import { dateTime, vmName } from "../ui/format.js";
-import { button, navigate } from "../ui/layout.js";
-import { openDialog } from "../ui/overlays.js";
+import { button } from "../ui/layout.js";
+import { announceReply, openDialog } from "../ui/overlays.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { mayCreateFor } from "./offers.js";
@@ -36,16 +36,14 @@ function ForkDialog({ vm, snapshot }) {
 /** @param {Fields} vm @param {string} name @returns {Step} */
 function snapshotStep(vm, name) {
   const object = `vms/${vm.id}`;
-  const exists = async () => (await readTable(`${object}/snapshots/list`)).some((row) => row.name === name);
   return {
     shell: shellLine(["snapshot", "create", vmWord(vm), name, "--memory"]),
     activity: "Saving its memory",
+    isOnNode: true,
     run: async (signal) => {
-      // An interrupted attempt has only stopped waiting.
-      if (!(await exists())) await execute(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
-      await settled(object, signal);
-      if (await exists()) return;
-      throw new Error(parseFields(await read(`${object}/status`))["disk-job-error"] ?? "the snapshot was removed");
+      const { isDone } = await call(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
+      // If the snapshot fails then, the fork is refused.
+      if (!isDone) await settled(object, signal);
     },
   };
 }
@@ -57,9 +55,20 @@ function snapshotStep(vm, name) {
  * @returns {Step}
  */
 function forkStep(vm, snapshot, assignments) {
-  const command = createCommand("vms", [["fork", `${vm.id}/${snapshot}`], ...assignments]);
+  const command = verbCommand(`vms/${vm.id}`, "fork", [["snapshot", snapshot], ...assignments]);
+  // Unlike ctl, `new` returns the fork's number.
+  const withoutCall = async () => {
+    const id = parseInt(await execute(createCommand("vms", [["fork", `${vm.id}/${snapshot}`], ...assignments])));
+    return { isDone: false, created: `vms/${id}`, warnings: [] };
+  };
   return {
     shell: shellLine(["fork", `${vmWord(vm)}/${snapshot}`], assignments),
-    run: async () => navigate(`vms/${parseInt(await execute(command))}`),
+    activity: "Starting the fork",
+    isOnNode: true,
+    run: async (_signal, show) => {
+      const reply = await call(command, withoutCall);
+      announceReply(`Fork: ${vmName(vm)}`, reply);
+      show(reply.created ?? "vms");
+    },
   };
 }

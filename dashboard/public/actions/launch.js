@@ -4,12 +4,13 @@ import { fitting, without } from "../forms/assignments.js";
 import { FormDialog } from "../forms/dialog.js";
 import { catalogue, images } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { execute, read, settled } from "../tree/client.js";
+import { call, CallFailure, writeToCtl } from "../tree/call.js";
+import { execute, isTransient, read, settled } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
 import { el } from "../ui/element.js";
 import { plural, size } from "../ui/format.js";
-import { navigate } from "../ui/layout.js";
+import { announce, announceReply } from "../ui/overlays.js";
 import { h } from "../vendor/preact.js";
 import { ImportProgress } from "./import-image.js";
 import { offeredFields } from "./offers.js";
@@ -105,17 +106,21 @@ function launchStep(entered) {
   const launchLine = shellLine(["launch", image, name, ...options], without(attributes, "image", "name"));
   return {
     shell: start === "no" ? create.shell : launchLine,
-    run: async () => {
+    activity: start === "no" ? undefined : "Starting the VM",
+    isOnNode: start !== "no",
+    run: async (_signal, show) => {
       const vm = `vms/${parseInt(await execute(create))}`;
       try {
         if (hasUserdata) await execute({ path: `${vm}/userdata`, line: userdata.replace(/\n$/, "") });
-        if (start !== "no") await execute(verbCommand(vm, "start"));
+        if (start !== "no") announceReply(`Launch: ${name}`, await call(verbCommand(vm, "start")));
       } catch (error) {
-        // The corrected form needs the name again. If the VM has started after all, the node refuses this.
-        await execute(verbCommand(vm, "delete")).catch(() => navigate(vm));
+        // The corrected form needs the name again. After an unknown outcome, the VM may be running.
+        const isForced = error instanceof CallFailure || !isTransient(error);
+        const remove = verbCommand(vm, "delete", isForced ? [["force", "yes"]] : []);
+        await call(remove, () => writeToCtl(verbCommand(vm, "delete"))).catch(() => announce(`${name} was kept`));
         throw error;
       }
-      navigate(vm);
+      show(vm);
     },
   };
 }

@@ -1,18 +1,19 @@
 // Restores a VM or a volume from a plan's backup: as a copy, or in place of the original.
 
 import { FormDialog } from "../forms/dialog.js";
-import { writeStep } from "../forms/steps.js";
 import { readTable } from "../live/cluster.js";
-import { askPlan, execute, read, settled } from "../tree/client.js";
+import { Store } from "../live/store.js";
+import { execute, read, settled } from "../tree/client.js";
 import { restoreCommand, shellLine, verbCommand, vmWord } from "../tree/commands.js";
 import { parseAttributes, parseFields } from "../tree/parse.js";
 import { el } from "../ui/element.js";
 import { dateTime } from "../ui/format.js";
-import { navigate, notice, segments } from "../ui/layout.js";
+import { notice, segments } from "../ui/layout.js";
 import { announce } from "../ui/overlays.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { isAdmin } from "./offers.js";
+import { FormProgress, requestInBackground, requestOfOlderNode, worksInBackground } from "./plan-request.js";
 
 const AS_COPY = "As a copy";
 const IN_PLACE = "In place";
@@ -40,31 +41,14 @@ export function RestoreDialog({ backup, original }) {
     fields: replaced ? [] : [{ name: "name", control: "line", required: true, help: `the name of the new ${kind}` }],
     initial: { name: original ? `${original.name || "vm"}-copy` : name },
     toSteps: (assignments) => {
-      if (replaced) return replaceSteps(backup, replaced);
+      const running = replaced?.state === "running" ? replaced : undefined;
+      if (replaced) return [restoreStep(backup, { name: replaced.name, replace: true }, running)];
       const copy = Object.fromEntries(assignments).name;
       const saved = parseAttributes(backup.spec);
       const omitted = copy === name ? [] : UNIQUE_ATTRIBUTES.filter((attribute) => attribute in saved);
       return [restoreStep(backup, { name: copy, omitted })];
     },
   });
-}
-
-/** @param {Fields} backup @param {Fields} original @returns {Step[]} */
-function replaceSteps(backup, original) {
-  const restore = restoreStep(backup, { name: original.name, replace: true });
-  if (original.state !== "running") return [restore];
-  const object = `vms/${original.id}`;
-  /** @type {Step} */
-  const stop = {
-    shell: shellLine(["stop", vmWord(original)]),
-    activity: "Stopping the VM",
-    run: async (signal) => {
-      await checkReplaceable(object);
-      await execute(verbCommand(object, "stop"));
-      await settled(object, signal);
-    },
-  };
-  return [stop, restore, { ...writeStep(verbCommand(object, "start")), shell: shellLine(["start", vmWord(original)]) }];
 }
 
 /** The node checks this too, but only after the VM has been stopped for nothing. @param {string} object */
@@ -78,16 +62,44 @@ async function checkReplaceable(object) {
   }
 }
 
-/** @param {Fields} backup @param {Parameters<typeof restoreCommand>[1]} options @returns {Step} */
-function restoreStep(backup, options) {
+/**
+ * @param {Fields} backup
+ * @param {Parameters<typeof restoreCommand>[1]} options
+ * @param {Fields} [running] the VM that is stopped for the restore
+ * @returns {Step}
+ */
+function restoreStep(backup, options, running) {
   const command = restoreCommand(backup, options);
+  const line = running ? `${command.line} restart=${running.id}` : command.line;
+  const [stop, start] = running ? ["stop", "start"].map((verb) => shellLine([verb, vmWord(running)])) : [];
+  const object = running && `vms/${running.id}`;
+  const progress = new Store({});
   return {
-    shell: command.shell,
+    shell: [stop, command.shell, start].filter(Boolean).join(" &&\n"),
     activity: "Restoring",
-    run: async (signal) => {
-      const { result, notes } = await askPlan(command, signal);
+    isOnNode: true,
+    progress: h(FormProgress, { progress }),
+    run: async (signal, show) => {
+      if (object) await checkReplaceable(object);
+      const { result, notes } = await worksInBackground(backup.plan)
+        ? await requestInBackground(backup.plan, { ...command, line }, progress)
+        : await restoreOnOlderNode(command, object, signal);
       announce(`${options.name || backup.name} is restored`, notes);
-      navigate(backup.kind === "VM" ? `vms/${result}` : "volumes");
+      show(backup.kind === "VM" ? `vms/${result}` : "volumes");
     },
   };
+}
+
+/**
+ * @param {Write} command
+ * @param {string | undefined} running
+ * @param {AbortSignal} signal
+ */
+async function restoreOnOlderNode(command, running, signal) {
+  if (!running) return requestOfOlderNode(command, signal);
+  await execute(verbCommand(running, "stop"));
+  await settled(running, signal);
+  const reply = await requestOfOlderNode(command, signal);
+  await execute(verbCommand(running, "start"));
+  return reply;
 }

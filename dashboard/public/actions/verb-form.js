@@ -2,7 +2,7 @@
 
 import { fitting, pick } from "../forms/assignments.js";
 import { FormDialog } from "../forms/dialog.js";
-import { writeStep } from "../forms/steps.js";
+import { callStep, writeStep } from "../forms/steps.js";
 import { read } from "../tree/client.js";
 import { verbCommand } from "../tree/commands.js";
 import { parseAttributes, parseFields } from "../tree/parse.js";
@@ -32,21 +32,25 @@ export const isDestructive = (verb) => DESTRUCTIVE.includes(verb);
 /**
  * @param {Schema} tables
  * @param {Target} target
- * @param {Verb & Action & {label: string}} action
+ * @param {Verb & Action & {label: string, needs: Fields}} action
  */
 export async function openVerbForm(tables, { kind, object, name, status }, action) {
-  const { verb, label, only } = action;
+  const { verb, label, only, needs } = action;
   const current = verb === "set" ? await readSettings(kind, object) : undefined;
   const isFolded = current && !only;
   let fields = offeredFields(only ? pick(action.fields, only) : action.fields);
   if (kind === "vms" && current) fields = await fittingImage(fields, status.image);
   if (!current) fields = fields.map(withFlagOff);
+  // The object's state decides these attributes.
+  fields = fields.filter((field) => !action.offers.some((offer) => field.name in offer.with));
+  const title = `${label}: ${name}`;
 
   openDialog(FormDialog, {
-    title: `${label}: ${name}`,
+    title,
     intro: [
       !current && el("p.muted", `${capitalised(action.help)}.`),
       kind === "vms" && notice(VM_WARNINGS[verb], "warn"),
+      needs.force && notice(`It is ${status.state}, and is stopped first.`, "warn"),
       verb === "forget" && await describeLosses(kind, name),
     ],
     submitLabel: current ? "Save" : label,
@@ -58,7 +62,10 @@ export async function openVerbForm(tables, { kind, object, name, status }, actio
     initial: action.initial,
     current,
     resets: tables.reset[kind],
-    toSteps: (assignments) => [writeStep(verbCommand(object, verb, assignments))],
+    toSteps: (assignments) => {
+      const command = verbCommand(object, verb, [...Object.entries(needs), ...assignments]);
+      return [tables.call[kind] ? callStep(title, command) : writeStep(command)];
+    },
     onDone: () => {
       if (FINAL.includes(verb) && `${location.hash.split("?")[0]}/`.startsWith(`#/${object}/`)) navigate(kind);
     },

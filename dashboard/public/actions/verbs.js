@@ -1,17 +1,18 @@
-// An object's verbs as buttons. The verbs come from /schema.
+// An object's verbs as buttons. The verbs, and the states that allow them, come from /schema.
 
 import { schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { execute, messageOf } from "../tree/client.js";
+import { call, writeToCtl } from "../tree/call.js";
+import { messageOf } from "../tree/client.js";
 import { verbCommand } from "../tree/commands.js";
 import { el } from "../ui/element.js";
 import { capitalised, vmName } from "../ui/format.js";
 import { icon } from "../ui/icons.js";
-import { notice } from "../ui/layout.js";
+import { announce, announceReply } from "../ui/overlays.js";
 import { ShellLine } from "../ui/shell-line.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
-import { isOffered } from "./offers.js";
+import { offerFor } from "./offers.js";
 import { isDestructive, openVerbForm } from "./verb-form.js";
 
 /** These interrupt nothing, so they need no confirmation. */
@@ -28,7 +29,7 @@ const LABELS = {
   "remove-snapshot": "Remove",
 };
 
-/** @typedef {Verb & Action & {label: string}} Offer */
+/** @typedef {Verb & Action & {label: string, needs: Fields}} Offer */
 
 /**
  * @typedef {object} Buttons
@@ -41,21 +42,27 @@ const LABELS = {
 /** @param {Target & Buttons} props */
 export function Verbs({ featured, extra, hasMenu, elsewhere = [], ...target }) {
   const { data: tables } = useStore(schema);
-  const [outcome, setOutcome] = useState(/** @type {{shell?: string, error?: string}} */ ({}));
+  const [shell, setShell] = useState("");
   if (!tables) return null;
 
   /** @param {Offer} offer */
   const choose = async (offer) => {
-    const command = IMMEDIATE.includes(offer.verb) ? verbCommand(target.object, offer.verb) : undefined;
-    setOutcome({ shell: command?.shell });
+    const title = `${offer.label}: ${target.name}`;
+    const isImmediate = IMMEDIATE.includes(offer.verb);
+    const command = verbCommand(target.object, offer.verb, Object.entries(offer.needs));
+    setShell(isImmediate ? command.shell : "");
     try {
-      await (command ? execute(command) : openVerbForm(tables, target, offer));
+      if (isImmediate) announceReply(title, await (tables.call[target.kind] ? call(command) : writeToCtl(command)));
+      else await openVerbForm(tables, target, offer);
     } catch (error) {
-      setOutcome({ shell: command?.shell, error: messageOf(error) });
+      announce(title, [messageOf(error)], true);
     }
   };
 
-  const verbs = tables.verbs[target.kind].filter(({ name }) => isOffered(target.kind, name, target.status));
+  const verbs = tables.verbs[target.kind].flatMap((verb) => {
+    const offer = offerFor(target.kind, verb, target.status);
+    return offer ? [{ ...verb, needs: offer.with }] : [];
+  });
   const others = verbs.map(({ name }) => name).filter((name) => ![...featured, ...elsewhere].includes(name));
   return el(".verbs",
     el(".row",
@@ -65,8 +72,7 @@ export function Verbs({ featured, extra, hasMenu, elsewhere = [], ...target }) {
       extra,
       hasMenu && menu(offersOf(others, verbs), choose),
     ),
-    outcome.shell && h(ShellLine, { line: outcome.shell }),
-    notice(outcome.error),
+    shell && h(ShellLine, { line: shell }),
   );
 }
 
@@ -88,7 +94,7 @@ export const vmVerbs = (vm, featured, more) =>
 export const namedVerbs = (kind, status, featured, more) =>
   h(Verbs, { kind, object: `${kind}/${status.name}`, name: status.name, status, featured, ...more });
 
-/** @param {Buttons["featured"]} wanted @param {Verb[]} verbs @returns {Offer[]} */
+/** @param {Buttons["featured"]} wanted @param {(Verb & {needs: Fields})[]} verbs @returns {Offer[]} */
 function offersOf(wanted, verbs) {
   return wanted.flatMap((entry) => {
     const action = typeof entry === "string" ? { verb: entry } : entry;

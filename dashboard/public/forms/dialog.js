@@ -35,22 +35,25 @@ import { useSteps } from "./steps.js";
 export function FormDialog(props) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [values, setValues] = useState({ ...props.current, ...props.initial });
-  const { running, cancel, error, run } = useSteps();
+  const { running, cancel, error, run } = useSteps(props.title, () => dialog.current !== null);
+  const mustStay = Boolean(running && !running.isOnNode);
   const fields = typeof props.fields === "function" ? props.fields(values) : props.fields ?? [];
   const steps = props.toSteps(assignmentsOf(fields, values, props));
 
   // Closing the element first returns the focus to where it was.
   const close = () => {
-    dialog.current?.close();
+    // Another form may have been opened since this one was closed.
+    if (!dialog.current) return;
+    dialog.current.close();
     closeDialog();
   };
   useLayoutEffect(() => dialog.current?.showModal(), []);
   useLayoutEffect(() => {
-    if (!running) addEventListener("hashchange", close);
+    if (!mustStay) addEventListener("hashchange", close);
     return () => removeEventListener("hashchange", close);
-  }, [running]);
-  // A running step keeps the dialog open, because its refusal would have no other place.
-  const onClose = () => (running ? dialog.current?.showModal() : dialog.current && closeDialog());
+  }, [mustStay]);
+  // A step that this tab carries out keeps the dialog open.
+  const onClose = () => (mustStay ? dialog.current?.showModal() : dialog.current && closeDialog());
 
   /** @param {Event} event */
   const onSubmit = async (event) => {
@@ -60,6 +63,7 @@ export function FormDialog(props) {
     props.onDone?.();
   };
 
+  const advice = mustStay ? "Keep this tab open." : "It goes on if you close this form.";
   return el("dialog", { ref: dialog, "aria-label": props.title, onClose },
     el("form", { onSubmit, autocomplete: "off" },
       el("h2", props.title),
@@ -70,11 +74,11 @@ export function FormDialog(props) {
       el("footer",
         h(ShellLine, { line: steps.map(({ shell }) => shell).join(" &&\n") }),
         notice(error),
-        running?.activity && (running.progress ?? transferProgress(`${running.activity}. Keep this tab open.`, 0, 0)),
+        running?.activity && (running.progress ?? transferProgress(`${running.activity}. ${advice}`, 0, 0)),
         el(".row",
-          running?.activity
+          running?.activity && mustStay
             ? el("button.button", { type: "button", onClick: cancel }, "Interrupt")
-            : el("button.button", { type: "button", disabled: Boolean(running), onClick: close }, "Close"),
+            : el("button.button", { type: "button", disabled: mustStay, onClick: close }, "Close"),
           el(`button.button.${props.isDestructive ? "danger" : "primary"}`, { disabled: Boolean(running) },
             props.submitLabel),
         ),

@@ -1,15 +1,24 @@
 // Runs the steps of a form in order. Each step is one line of the shell.
 
+import { call } from "../tree/call.js";
 import { execute, messageOf } from "../tree/client.js";
+import { navigate } from "../ui/layout.js";
+import { announce, announceReply } from "../ui/overlays.js";
 import { useRef, useState } from "../vendor/hooks.js";
 
 /** @param {Command} command @returns {Step} */
 export const writeStep = (command) => ({ shell: command.shell, run: () => execute(command) });
 
-/** @param {Event} event */
-const askBeforeLeaving = (event) => event.preventDefault();
+/** Announces the verb's outcome. @param {string} title @param {VerbCommand} command @returns {Step} */
+export const callStep = (title, command) => ({
+  shell: command.shell,
+  activity: "Waiting for the outcome",
+  isOnNode: true,
+  run: async () => announceReply(title, await call(command)),
+});
 
-export function useSteps() {
+/** The failure of a closed form is announced. @param {string} title @param {() => boolean} isOpen */
+export function useSteps(title, isOpen) {
   const [state, setState] = useState(/** @type {{running?: Step, cancel?: () => void, error?: string}} */ ({}));
   // After a refusal, the corrected form must not create the same object again.
   const done = useRef(/** @type {Set<string>} */ (new Set()));
@@ -17,18 +26,24 @@ export function useSteps() {
   /** Returns whether all have succeeded. @param {Step[]} steps */
   const run = async (steps) => {
     const controller = new AbortController();
+    let needsTab = true;
+    /** @param {Event} event */
+    const askBeforeLeaving = (event) => needsTab && event.preventDefault();
     addEventListener("beforeunload", askBeforeLeaving);
     try {
       for (const step of steps.filter(({ shell }) => !done.current.has(shell))) {
         controller.signal.throwIfAborted();
+        needsTab = !step.isOnNode || step !== steps.at(-1);
         setState({ running: step, cancel: () => controller.abort() });
-        await step.run(controller.signal);
+        await step.run(controller.signal, (path) => isOpen() && navigate(path));
         done.current.add(step.shell);
       }
       return true;
     } catch (error) {
       const reason = controller.signal.aborted ? "Interrupted." : messageOf(error);
-      setState({ error: [reason, ...[...done.current].map((shell) => `Already done: ${shell}`)].join("\n") });
+      const lines = [reason, ...[...done.current].map((shell) => `Already done: ${shell}`)];
+      if (isOpen()) setState({ error: lines.join("\n") });
+      else announce(title, lines, true);
       return false;
     } finally {
       removeEventListener("beforeunload", askBeforeLeaving);

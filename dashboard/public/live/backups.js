@@ -1,8 +1,8 @@
-// The backups in the directories of all plans.
+// The backups in the directories of all plans, and the requests that save and restore them.
 
-import { messageOf } from "../tree/client.js";
-import { parseBackupName } from "../tree/parse.js";
-import { readEach, readTable } from "./cluster.js";
+import { isNotFound, messageOf, read } from "../tree/client.js";
+import { parseBackupName, parseRecords } from "../tree/parse.js";
+import { PROGRESS_INTERVAL_MS, readEach, readTable, USAGE_INTERVAL_MS } from "./cluster.js";
 import { Resource } from "./resource.js";
 
 /** A directory that cannot be read must not hide the others. @param {string} plan */
@@ -29,4 +29,32 @@ export const planNames = async () => (await readTable("backups/list")).map(({ na
 export const backupsByPlan = new Resource(async () => readEach(await planNames(), readPlan), {
   // The path of a volume can pass to another.
   subjects: ["backups", "volumes"],
+});
+
+/** Returns nothing if the plan's node is too old to have them. @param {string} plan */
+export async function readRequests(plan) {
+  try {
+    return parseRecords(await read(`backups/${plan}/requests`));
+  } catch (error) {
+    if (isNotFound(error)) return undefined;
+    throw error;
+  }
+}
+
+/** @param {string} plan @returns {Promise<Fields[]>} */
+async function requestsOf(plan) {
+  // The list of backups reports a node that is down.
+  const records = await readRequests(plan).catch(() => undefined);
+  return records?.map((record) => ({ ...record, plan })) ?? [];
+}
+
+/** Newest first. @type {Resource<Fields[]>} */
+export const planRequests = new Resource(async () => {
+  const all = (await readEach(await planNames(), requestsOf)).flat();
+  return all.sort((a, b) => b.started.localeCompare(a.started));
+}, {
+  subjects: ["backups"],
+  get everyMs() {
+    return planRequests.value.data?.some(({ state }) => state === "running") ? PROGRESS_INTERVAL_MS : USAGE_INTERVAL_MS;
+  },
 });

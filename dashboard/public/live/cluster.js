@@ -19,18 +19,18 @@ const NODE_TIMEOUT_MS = 3000;
 export const readTable = (path) => read(path).then(parseTable);
 
 /**
- * @template T
- * @param {string[]} names
- * @param {(name: string) => Promise<T>} readOne
+ * @template N, T
+ * @param {N[]} names
+ * @param {(name: N) => Promise<T>} readOne
  */
-export async function readEach(names, readOne) {
+export async function readEach(names, readOne, atOnce = CONCURRENT_READS_MAX) {
   /** @type {T[]} */
   const results = [];
   const remaining = names.entries();
   const work = async () => {
     for (const [index, name] of remaining) results[index] = await readOne(name);
   };
-  await Promise.all(Array.from({ length: CONCURRENT_READS_MAX }, work));
+  await Promise.all(Array.from({ length: atOnce }, work));
   return results;
 }
 

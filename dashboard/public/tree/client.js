@@ -67,14 +67,6 @@ export const write = (path, data, signal) => request("POST", `/tree/${encodePath
 /** Writes one line, and returns the file's reply. @param {Write} command */
 export const execute = ({ path, line }) => write(path, `${line}\n`);
 
-/** A plan saves or restores for as long as this request is open. @param {Write} command @param {AbortSignal} signal */
-export async function askPlan({ path, line }, signal) {
-  const reply = (await write(path, `${line}\n`, signal)).trim();
-  if (reply.startsWith("error ")) throw new Error(reply.slice("error ".length));
-  const notes = reply.split("\n").map((note) => note.replace(/^blixard: /, ""));
-  return { result: notes.pop(), notes };
-}
-
 /** @param {string} secret a login code or a token */
 export const logIn = (secret) => request("POST", "/session", secret);
 

@@ -41,12 +41,12 @@ export function createCommand(kind, assignments) {
  * @param {string} object such as `vms/3`
  * @param {string} verb
  * @param {Assignment[]} assignments
- * @returns {Command}
+ * @returns {VerbCommand}
  */
 export function verbCommand(object, verb, assignments = []) {
   const path = `${object}/ctl`;
   const line = [verb, ...words(assignments, quoteValue)].join(" ");
-  return { path, line, shell: shellLine(["write", path, line]) };
+  return { object, path, line, shell: shellLine(["write", path, line]) };
 }
 
 /**

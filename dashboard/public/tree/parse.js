@@ -16,6 +16,9 @@ export function parseFields(text) {
   return collect(lines(text).map((line) => line.split(" ")).map(([key, ...words]) => [key, words.join(" ")]));
 }
 
+/** Parses records of `key value` lines, with an empty line between them. @param {string} text */
+export const parseRecords = (text) => text.split("\n\n").filter(Boolean).map(parseFields);
+
 /** Parses columns under a heading. Only the last may contain spaces. `-` becomes "". @param {string} text */
 export function parseTable(text) {
   const [heading = "", ...rows] = lines(text);

@@ -1,15 +1,18 @@
-// The open dialog and the latest announcement. The frame shows them, so they outlast the row or button that began them.
+// The open dialog and the announcements. The frame shows them, so they outlast the row or button that began them.
 
 import { Store, useStore } from "../live/store.js";
-import { useEffect } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { el } from "./element.js";
 import { icon } from "./icons.js";
 
 const ANNOUNCEMENT_MS = 8000;
+/** More would cover the page. */
+const SHOWN_MAX = 3;
+
+/** @typedef {{title: string, details: string[], isFailure: boolean}} Announcement */
 
 const dialog = new Store(/** @type {Child} */ (null));
-const announcement = new Store(/** @type {{title: string, details: string[]} | undefined} */ (undefined));
+const announcements = new Store(/** @type {Announcement[]} */ ([]));
 
 /** @template {{}} P @param {import("preact").FunctionComponent<P>} component @param {P} props */
 export function openDialog(component, props) {
@@ -20,22 +23,26 @@ export function openDialog(component, props) {
 export const closeDialog = () => dialog.set(null);
 
 /** One with details stays until it is dismissed. @param {string} title @param {string[]} details */
-export const announce = (title, details = []) => announcement.set({ title, details });
+export function announce(title, details = [], isFailure = false) {
+  const added = { title, details, isFailure };
+  announcements.set([...announcements.value, added]);
+  if (details.length === 0) setTimeout(() => dismiss(added), ANNOUNCEMENT_MS);
+}
 
-const dismiss = () => announcement.set(undefined);
+/** @param {string} title @param {Reply} reply */
+export const announceReply = (title, { isDone, warnings }) =>
+  announce(`${title} – ${isDone ? "done" : "accepted"}`, warnings);
+
+/** @param {Announcement} shown */
+const dismiss = (shown) => announcements.set(announcements.value.filter((other) => other !== shown));
 
 export function Overlays() {
-  const shown = useStore(announcement);
-  useEffect(() => {
-    if (shown?.details.length !== 0) return undefined;
-    const timer = setTimeout(dismiss, ANNOUNCEMENT_MS);
-    return () => clearTimeout(timer);
-  }, [shown]);
   return [
     useStore(dialog),
-    el(".announcement", { role: "status" }, shown && el(".card",
-      el("div", el("strong", shown.title), shown.details.map((line) => el("p.muted", line))),
-      el("button.icon-button", { title: "Dismiss", onClick: dismiss }, icon("close")),
-    )),
+    el(".announcement", { role: "status" }, useStore(announcements).slice(-SHOWN_MAX).map((shown) =>
+      el(shown.isFailure ? ".card.failure" : ".card",
+        el("div", el("strong", shown.title), shown.details.map((line) => el("p.muted", line))),
+        el("button.icon-button", { title: "Dismiss", onClick: () => dismiss(shown) }, icon("close")),
+      ))),
   ];
 }

@@ -119,6 +119,7 @@ export async function runBackupPlan(page) {
   await follow(page, "nightly");
   await press(page, "Run");
   await see(page, ".page-header .badge", "failed");
+  await see(page, ".announcement .failure", /Run: nightly.*\/no\/such/);
   await see(page, ".verbs code", "blixard write backups/nightly/ctl run");
   const dir = mkdtempSync(`${tmpdir()}/backups`);
   process.on("exit", () => rmSync(dir, { recursive: true }));

@@ -84,8 +84,10 @@ export async function forkKeepsMemory(page) {
   await see(page, "h1", "twin");
   await runInShell(page, "echo $(hostname)-$(cat /tmp/note)", "twin-42");
   await unfold(page, "More");
-  await press(page, "Kill");
-  await submit(page, "Kill");
+  await press(page, "Delete");
+  await see(page, "dialog code", "delete force=yes");
+  await submit(page, "Delete");
+  assert.doesNotMatch(blixard("list"), /twin/);
 }
 
 /** @param {Page} page */
@@ -98,12 +100,13 @@ export async function editNetworkRules(page) {
   await fill(page, { egress: "allowed.test" });
   await submit(page, "Save");
   // The node applies the rule some time after the write, so the guest keeps asking.
-  const ask = "(trap '' HUP; while true; do nslookup other.test; sleep 3; done >/dev/null 2>&1 &)";
+  const ask = "(trap '' HUP; while [ ! -e /quiet ]; do nslookup other.test; sleep 3; done >/dev/null 2>&1 &)";
   await runInShell(page, `${ask}; echo asking-$?`, "asking-0");
   await openTab(page, "Network");
   await press(row(page, "other.test"), "Allow");
   await see(page, "dialog code", "set egress=allowed.test egress=other.test");
   await press(page, "Close");
+  await runInShell(page, "touch /quiet; echo quiet-$?", "quiet-0");
 }
 
 /** @param {Page} page */

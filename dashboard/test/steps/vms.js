@@ -42,7 +42,7 @@ export async function editSendsOnlyChanges(page) {
   await see(page, "dialog code", "'set cpus=1 tags=prod'");
   await submit(page, "Save");
   await see(page, ".page-header .tag", "prod");
-  assert.doesNotMatch(await page.locator(".verbs .row").first().textContent() ?? "", /Start|Cancel migration|Delete/);
+  assert.doesNotMatch(await page.locator(".verbs .row").first().textContent() ?? "", /Start|Cancel migration|Resume/);
 }
 
 /** @param {Page} page */

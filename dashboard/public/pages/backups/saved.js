@@ -12,6 +12,7 @@ import { button, emptyState, link, notice, whenLoaded } from "../../ui/layout.js
 import { openDialog } from "../../ui/overlays.js";
 import { actionsColumn, sizeColumn } from "../../ui/table.js";
 import { h } from "../../vendor/preact.js";
+import { Requests } from "./requests.js";
 
 /** All the backups that the user sees, or those of one plan or VM. @param {{plan?: string, vm?: Fields}} props */
 export function SavedBackups({ plan, vm }) {
@@ -37,7 +38,12 @@ export function SavedBackups({ plan, vm }) {
     const plans = all.filter((each) => !plan || each.plan === plan);
     const rows = plans.flatMap((each) => each.rows).filter(({ original }) => !vm || original === `vms/${vm.id}`);
     const advice = "You see those of your own VMs and volumes. An admin sees all.";
+    /** @param {Fields} request */
+    const isShown = (request) => (vm
+      ? request.vm === vm.id || rows.some(({ backup }) => backup === request.backup)
+      : !plan || request.plan === plan);
     return [
+      h(Requests, { isShown }),
       plans.map((each) => each.error && notice(`Plan ${each.plan}: ${each.error}`, "warn")),
       rows.length > 0
         ? h(BrowsableTable, { columns, rows, initialSort: "-time" })

@@ -42,6 +42,8 @@ export function NodePage({ id: name }) {
         status: node,
         featured: [node.schedule === "open" ? "cordon" : "undrain", "drain", "set"],
         hasMenu: true,
+        // Undrain does the same.
+        elsewhere: ["uncordon"],
       })),
     el(".thirds",
       capacity.map(({ label, used, total, allocated, fraction }) =>

@@ -28,10 +28,10 @@ import { Summary } from "./summary.js";
 const TROUBLES = {
   error: "Error",
   warning: "Warning",
-  "migration-error": "The last migration failed",
+  "migration-error": "The last migration did not complete",
   "device-error": "The last change of devices failed",
   "disk-trouble": "Its disk cannot be copied",
-  "disk-job-error": "The last operation on its disk failed",
+  "disk-job-error": "The last operation on its disk did not complete",
   "disk-write-error": "Its disk could not be written",
   "backup-error": "The last scheduled backup failed",
   "cloud-init-errors": "cloud-init failed",
@@ -56,7 +56,7 @@ const VERBS_BY_STATE = {
   running: ["stop", "restart"],
   paused: ["resume", "stop"],
   suspended: ["resume"],
-  asleep: ["resume", "suspend"],
+  asleep: ["resume", "stop"],
   starting: ["stop"],
   waiting: ["stop"],
   stopping: ["kill"],
@@ -64,7 +64,7 @@ const VERBS_BY_STATE = {
 /** The tabs offer these beside the device or snapshot that they change. */
 const VERBS_IN_TABS = [
   "address", "revert", "remove-snapshot", "move", "blank-disk", "attach", "detach", "add-nic", "remove-nic", "set-nic",
-  "eject", "insert",
+  "eject", "insert", "fork",
 ];
 
 /** @param {{id: string, tab?: string}} props */
@@ -100,7 +100,7 @@ function header(vm) {
 
 /** @param {Fields} vm */
 function notices(vm) {
-  const troubles = Object.entries(TROUBLES).filter(([key]) => vm[key] && !vm[key].endsWith("it was cancelled"));
+  const troubles = Object.entries(TROUBLES).filter(([key]) => vm[key]);
   return [
     troubles.map(([key, lead]) => notice(`${lead}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
     vm["disk-missing"] && notice("Its disk is missing. Restore it under Backups, or give it up under Hardware."),

@@ -1,0 +1,75 @@
+// Sends a verb through its object's `call` file, and waits for the outcome of that write (docs/http.md).
+
+import { execute, openSocket, Refusal, write } from "./client.js";
+import { parseFields } from "./parse.js";
+
+/** The errno, and its HTTP status, of a `call` in a cluster whose upgrade is unfinished. */
+const UNSUPPORTED = { errno: "EOPNOTSUPP", status: 501 };
+const UNKNOWN_STATUS = 504;
+
+/** The verb was refused, or its work has failed. After any other error, the outcome is unknown. */
+export class CallFailure extends Error {}
+
+/** Chromium delays each handshake by up to 5 s while many are pending, so they take turns. @type {Promise<unknown>} */
+let lastHandshake = Promise.resolve();
+
+/**
+ * @param {VerbCommand} command
+ * @param {() => Promise<Reply>} [withoutCall] what to do instead during an upgrade
+ * @returns {Promise<Reply>}
+ */
+export async function call(command, withoutCall = () => writeToCtl(command)) {
+  const path = `${command.object}/call`;
+  const line = `${command.line}\n`;
+  return parseReply(await overSocket(path, line) ?? await overPost(path, line)) ?? withoutCall();
+}
+
+/** Returns at the commit. @param {Write} command @returns {Promise<Reply>} */
+export async function writeToCtl(command) {
+  await execute(command);
+  return { isDone: false, warnings: [] };
+}
+
+/** Throws unless it is `done`. Returns nothing if the cluster cannot take calls yet. @param {string} text */
+export function parseReply(text) {
+  const { done, failed, unknown, created, warning } = parseFields(text);
+  if (done !== undefined) return { isDone: true, created, warnings: warning?.split("\n") ?? [] };
+  if (!failed) throw new Error(`the outcome is unknown: ${unknown ?? "the connection to the node was lost"}`);
+  const [errno, ...words] = failed.split(" ");
+  if (errno === UNSUPPORTED.errno) return undefined;
+  throw new CallFailure(words.join(" "));
+}
+
+/**
+ * A call can take hours, and a websocket does not count among a browser's six connections to a host.
+ * @param {string} path
+ * @param {string} line
+ * @returns {Promise<string | undefined>} nothing if the line could not be sent
+ */
+function overSocket(path, line) {
+  return new Promise((resolve) => {
+    lastHandshake = lastHandshake.then(() => new Promise((endTurn) => {
+      /** @type {string | undefined} */
+      let reply;
+      const socket = openSocket(path, "rw", { onText: (text) => (reply += text), onEnd: () => resolve(reply) });
+      socket.onopen = () => {
+        reply = "";
+        socket.send(new TextEncoder().encode(line));
+      };
+      for (const type of ["open", "close"]) socket.addEventListener(type, endTurn);
+    }));
+  });
+}
+
+/** For a proxy without websockets. It also notices an ended session. @param {string} path @param {string} line */
+async function overPost(path, line) {
+  try {
+    return await write(path, line, new AbortController().signal);
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    if (error.status === UNSUPPORTED.status) return `failed ${UNSUPPORTED.errno}`;
+    // The body of a refused write is only its message.
+    if (error.status === UNKNOWN_STATUS || /^failed E[A-Z]+ /m.test(error.message)) return error.message;
+    throw error;
+  }
+}
