@@ -75,8 +75,8 @@ fn verbs_of(kind: &KindTable) -> Value {
     for verb in kind.verbs() {
         let mut fields = Vec::new();
         for name in verb.attributes {
-            // Only `set` shares its attributes with `new`: `snapshot memory=` is not the VM's memory.
-            let shared = docs.iter().find(|doc| verb.name == "set" && doc.name == *name);
+            // Only `set` and `fork` share attributes with `new`: `snapshot memory=` is not the VM's memory.
+            let shared = docs.iter().find(|doc| matches!(verb.name, "set" | "fork") && doc.name == *name);
             let doc = shared.cloned().unwrap_or_else(|| AttributeDoc::new(name, "NAME", ""));
             fields.extend(field(kind, verb.name, doc));
         }
