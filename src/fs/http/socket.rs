@@ -11,8 +11,10 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use blixard_fs_tree::{Handle, OpenMode};
+use blixard_api::call::{Line, Outcome};
+use blixard_fs_tree::{BlockingKind, Handle, OpenMode};
 use blixard_text::Refusal;
+use bytes::Bytes;
 use futures::stream::{self, SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use std::sync::Arc;
@@ -76,6 +78,11 @@ impl Drop for SocketFile {
     }
 }
 
+enum Input {
+    Data(Bytes),
+    End { is_complete: bool },
+}
+
 /// Copies between a websocket and a file.
 struct Relay {
     access: Access,
@@ -99,13 +106,38 @@ impl Relay {
 
     /// The file is opened after the upgrade, because a page cannot see why a handshake has failed.
     async fn copy(&self, sender: &mut Sender, receiver: &mut Receiver) -> Result<(), Refusal> {
-        if self.mode.write && !WRITABLE_FILES.contains(&self.path.rsplit('/').next().unwrap_or_default()) {
-            return Err(Refusal::invalid("invalid mode: a websocket writes only console, vnc or data; use POST"));
+        let name = self.path.rsplit('/').next().unwrap_or_default();
+        if self.mode.read && self.mode.write && BlockingKind::of_stream(name) == Some(BlockingKind::Reply) {
+            return self.call(sender, receiver).await;
+        }
+        if self.mode.write && !WRITABLE_FILES.contains(&name) {
+            return Err(Refusal::invalid("invalid mode: a websocket writes only console, vnc, data or call; use POST"));
         }
         let mut file = SocketFile { handle: files::open(&self.access, &self.path, self.mode)?, is_complete: false };
         tokio::select! {
             sent = self.send_output(file.handle.clone(), sender) => sent,
             received = self.receive_input(&mut file, receiver) => received,
+        }
+    }
+
+    /// Writes the first message to a `call` file, and sends the reply. A refusal is a reply too, and so has its errno.
+    async fn call(&self, sender: &mut Sender, receiver: &mut Receiver) -> Result<(), Refusal> {
+        let Input::Data(data) = self.next_input(receiver).await? else { return Ok(()) };
+        let handle = match files::open(&self.access, &self.path, self.mode) {
+            Ok(handle) => handle,
+            Err(Refusal { code, message, .. }) => {
+                let reply = Message::binary(format!("{}\n", Line::Outcome(Outcome::Failed { code, message })));
+                return within(self.limits.socket_timeout, "the client", sender.send(reply)).await?.map_err(broken);
+            }
+        };
+        let lines = [&data[..], b"\n"].concat();
+        let _repeated_in_the_reply = within(WRITE_TIMEOUT, "the file", handle.write(0, lines.into()).resolve()).await?;
+        tokio::select! {
+            sent = self.send_output(handle, sender) => sent,
+            more = self.next_input(receiver) => match more? {
+                Input::Data(_) => Err(Refusal::invalid("invalid message: a websocket makes only one call")),
+                Input::End { .. } => Ok(()),
+            },
         }
     }
 
@@ -133,24 +165,37 @@ impl Relay {
     /// Writes the client's messages to the file, until the client closes.
     async fn receive_input(&self, file: &mut SocketFile, receiver: &mut Receiver) -> Result<(), Refusal> {
         let mut offset = 0;
+        loop {
+            match self.next_input(receiver).await? {
+                Input::Data(data) => {
+                    let write = file.handle.write(offset, data).resolve();
+                    offset += within(WRITE_TIMEOUT, "the file", write).await?? as u64;
+                }
+                Input::End { is_complete } => {
+                    file.is_complete = is_complete;
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    async fn next_input(&self, receiver: &mut Receiver) -> Result<Input, Refusal> {
         while let Some(message) = within(self.limits.socket_timeout, "the client", receiver.next()).await? {
             self.access.recheck()?;
             match message.map_err(broken)? {
                 Message::Binary(data) => {
                     self.access.session().record_received(data.len());
-                    let write = file.handle.write(offset, data).resolve();
-                    offset += within(WRITE_TIMEOUT, "the file", write).await?? as u64;
+                    return Ok(Input::Data(data));
                 }
                 Message::Text(_) => return Err(Refusal::invalid("invalid message: send data as binary, not as text")),
                 Message::Close(frame) => {
                     // A browser that leaves the page also closes, with another code.
-                    file.is_complete = frame.is_some_and(|frame| frame.code == close_code::NORMAL);
-                    break;
+                    return Ok(Input::End { is_complete: frame.is_some_and(|frame| frame.code == close_code::NORMAL) });
                 }
                 Message::Ping(_) | Message::Pong(_) => {}
             }
         }
-        Ok(())
+        Ok(Input::End { is_complete: false })
     }
 }
 

@@ -245,6 +245,22 @@ async fn a_websocket_carries_a_file_and_reports_errors_as_text() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_makes_one_call() {
+    let http = Fixture::new(Limits::default()).await;
+    let root = log_in(&http, &http.token).await;
+    http.cluster.create_vm("image=tiny memory=64M").await;
+    for (vm, line, expected) in
+        [(1, "set tags=a", "done\n"), (1, "pause", "failed EBUSY "), (2, "stop", "failed ENOENT ")]
+    {
+        let mut socket = connect(&http, &format!("/socket/vms/{vm}/call?mode=rw"), &root, UPGRADE, "101").await;
+        socket.write_all(&[&[BINARY, 0x80 | line.len() as u8, 0, 0, 0, 0], line.as_bytes()].concat()).await.unwrap();
+        let reply = String::from_utf8(receive(&mut socket).await.1).unwrap();
+        assert!(reply.starts_with(expected), "{line}: {reply}");
+        assert_eq!(receive(&mut socket).await, (CLOSE, 1000u16.to_be_bytes().to_vec()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_silent_websocket_is_closed() {
     let http = Fixture::new(Limits { socket_timeout: Duration::from_millis(500), ..Limits::default() }).await;
     let root = log_in(&http, &http.token).await;
