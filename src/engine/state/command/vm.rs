@@ -287,7 +287,9 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
-            VmReport::GrowFailed { .. } => RULES_CALLS,
+            VmReport::GrowFailed { .. } | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => {
+                RULES_CALLS
+            }
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }
                 if file.xxh3.is_some() =>

@@ -9,6 +9,7 @@ use crate::machine::upgrade::raise_rules;
 use crate::network::attachment::follow_nodes;
 use crate::operation;
 use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
+use crate::operation::storage_move::show_pauses_on;
 use crate::scheduler::capacity::capacity_freed;
 use crate::secret::keys::lose_keys_on;
 use crate::vm::constraints::check_labels;
@@ -66,6 +67,7 @@ pub(crate) fn node_down(tx: &mut Transaction<'_>) -> Result<Reply, Refusal> {
     fail_migrations_of(tx, tx.cx.node, "was shut down");
     search::node_changed(tx, tx.cx.node);
     forget_health_on(tx, tx.cx.node);
+    show_pauses_on(tx, tx.cx.node);
     Ok(reply)
 }
 

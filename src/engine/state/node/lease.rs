@@ -5,6 +5,7 @@ use crate::job::lifecycle::mark_jobs_lost;
 use crate::machine::transaction::Transaction;
 use crate::operation;
 use crate::operation::migration::apply::fail_migrations_of;
+use crate::operation::storage_move::show_pauses_on;
 use crate::vm::lifecycle::{change_vms_on, forget_health_on};
 use crate::volume::search;
 use crate::{EventKind, NodeId, Reply};
@@ -74,6 +75,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
         fail_migrations_of(tx, node.id, "was restarted");
         search::node_changed(tx, node.id);
         forget_health_on(tx, node.id);
+        show_pauses_on(tx, node.id);
         return down;
     }
     // A plain renewal emits no event and leaves the version alone, because there are many per second.
@@ -96,6 +98,7 @@ pub(crate) fn expire_lease(tx: &mut Transaction<'_>, id: NodeId, counter: u64) -
     // VMs that its fence is guaranteed to have killed start elsewhere, or wait for capacity.
     change_vms_on(tx, id, |vm| vm.node_lost(&node.name))?;
     forget_health_on(tx, id);
+    show_pauses_on(tx, id);
     mark_jobs_lost(tx, id, "its node was lost: the node's lease expired");
     Ok(Reply::Done)
 }

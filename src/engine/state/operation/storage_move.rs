@@ -5,19 +5,21 @@
 //!              └─error, cancel, start, stop─▶ failed ──Cleaned──▶ failed
 //! ```
 //!
-//! A running guest's I/O waits from `Copied` until its node has applied the decision, so both copies are equal then.
+//! A running guest is paused from before `Copied` until its node has applied the decision, so both copies are equal.
 
 use super::admit::check_present;
 use super::{OperationKind, VmOperations, Work, admit};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
+use crate::vm::lifecycle::store_vm;
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::check_volume_failover;
 use crate::volume::named::placement::free_bytes;
 use crate::volume::named::settle::store_volume;
 use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VolumeId, storage};
 use blixard_text::{Refusal, size};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -34,6 +36,9 @@ pub struct StorageMove {
     pub generation: u64,
     pub is_live: bool,
     pub phase: MovePhase,
+    /// Its node has paused the guest for the switch, or is about to.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_paused: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +56,15 @@ pub enum MoveReport {
     Failed(String),
     /// The copy that is not used has been closed, and deleted if possible.
     Cleaned,
+    /// The pause for the switch begins or has ended.
+    Paused(bool),
+}
+
+impl Vm {
+    pub fn is_paused_for_move(&self) -> bool {
+        is_running(self)
+            && self.operations.storage_move().is_some_and(|disk| disk.is_paused && disk.generation == self.generation)
+    }
 }
 
 impl VmOperations {
@@ -114,6 +128,7 @@ pub(crate) fn begin(
         generation: vm.generation,
         is_live,
         phase: MovePhase::Copying,
+        is_paused: false,
     }));
     Ok(VmTransition::Changed(EventKind::Set))
 }
@@ -201,7 +216,21 @@ pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report:
                 storage::name_of(disk.to.as_deref())
             ))
         }
+        (MoveReport::Paused(is_paused), _) if *is_paused != disk.is_paused => {
+            if let Some(operation) = vm.operations.get_mut(OperationKind::MoveStorage) {
+                operation.work = Work::MoveStorage(StorageMove { is_paused: *is_paused, ..disk });
+            }
+            VmTransition::Changed(EventKind::Set)
+        }
         _ => VmTransition::Unchanged,
+    }
+}
+
+/// A VM counts as running during the short pause for a switch. Without its daemon, that pause lasts.
+pub(crate) fn show_pauses_on(tx: &mut Transaction<'_>, node: NodeId) {
+    let is_hidden = |vm: &&Arc<Vm>| vm.actual == ActualState::Running && vm.is_paused_for_move();
+    for vm in Vec::from_iter(tx.state.vms.on_node(node).filter(is_hidden).cloned()) {
+        store_vm(tx, Vm { actual: ActualState::Paused, ..Vm::clone(&vm) }, EventKind::Paused);
     }
 }
 

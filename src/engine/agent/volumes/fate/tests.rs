@@ -106,6 +106,7 @@ fn logged(key: DiskKey, words: &str) -> Logged {
         node: expected_on.first().copied(),
         expected_on,
         storage_move: phase.map(|(_, phase)| StorageMove {
+            is_paused: false,
             copy: 30,
             volume: None,
             from: None,
