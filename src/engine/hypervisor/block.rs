@@ -132,8 +132,10 @@ pub trait BlockControl: Send + Sync {
 
     /// Opens the target of a move. It must read like what is under the disk's active layer.
     async fn open_target(&self, device: &str, id: u64, target: &BlockSource) -> Result<(), HypervisorError>;
-    /// Copies the disk to that target. Both are then equal and durable, and the guest's I/O waits for `end_move`.
+    /// Copies the disk to that target. From then on, the guest writes to both.
     async fn mirror(&self, device: &str, id: u64) -> Result<(), HypervisorError>;
+    /// Pauses the guest until `end_move`. Both copies are then equal and durable, and stay so even if it is resumed.
+    async fn prepare_switch(&self) -> Result<(), HypervisorError>;
     /// Continues on the target with this id, or with None on the old disk, and closes the other.
     async fn end_move(&self, device: &str, switch_to: Option<u64>) -> Result<(), HypervisorError>;
     /// Copies the UEFI variables to a store of the same size, and continues there.

@@ -1,4 +1,4 @@
-//! The `warning` line of a VM's status: attributes that are valid, but probably do not do what was meant.
+//! The `warning` line of a VM's status: mostly attributes that are valid, but probably do not do what was meant.
 
 use crate::core::table::RequestContext;
 use blixard_api::call::WARNED_ATTRIBUTES;
@@ -19,6 +19,7 @@ pub(super) fn after_verbs(request: &RequestContext<'_>, lines: &[AttrLine]) -> O
 
 pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
     let all = [
+        pause_for_move(vm).map(str::to_owned),
         unmet_constraint(state, vm),
         shared_node(state, vm),
         other_family(vm),
@@ -49,6 +50,12 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
         (!vm.spec.service.secrets.is_empty()).then(|| state.directory(ObjectKind::Secret).objects.seq);
     vm.changed_seq
         .max(nodes_changed.max(users_changed).max(vms_changed).max(pools_changed).max(secrets_changed).unwrap_or(0))
+}
+
+fn pause_for_move(vm: &Vm) -> Option<&'static str> {
+    vm.is_paused_for_move().then_some(
+        "it is paused while its disk switches to another storage, which needs its node's daemon and a quorum",
+    )
 }
 
 fn is_constrained(vm: &Vm) -> bool {

@@ -5,6 +5,7 @@ mod boot;
 mod decide;
 mod devices;
 mod directory;
+mod guest_clock;
 pub(super) mod hardware;
 mod hot_plug;
 pub(super) mod migration;

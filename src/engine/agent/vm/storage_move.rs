@@ -1,11 +1,15 @@
 //! This node's part of moving a disk to another storage. Each phase starts over after a crash.
 
 use super::actor::VM_RETRY_DELAY;
+use super::guest_clock;
 use crate::AgentShared;
 use crate::follow::{for_each_key, until};
 use crate::volumes::launch::var_store;
 use crate::volumes::{Occasion, device_name};
-use blixard_engine_hypervisor::{BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec};
+use blixard_engine_hypervisor::{
+    BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec, VcpuState,
+};
+use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::{
     Disk, DiskKey, MovePhase, MoveReport, ObjectKind, OperationKind, State, StorageMove, Vm, VmId, VmReport,
 };
@@ -66,7 +70,6 @@ struct Mover<'a> {
 
 impl Mover<'_> {
     async fn advance(&self) -> Result<()> {
-        let volumes = &self.shared.volumes;
         if self.moving.phase == MovePhase::Copying {
             // The report of an earlier attempt may have switched the disk.
             self.confirm().await?;
@@ -80,23 +83,50 @@ impl Mover<'_> {
                 .end_move(&self.device, (self.moving.phase == MovePhase::Switched).then_some(self.moving.copy))
                 .await?;
         }
+        let end_pause = self.end_pause(instance.as_deref());
+        if self.moving.phase == MovePhase::Switched {
+            // The UEFI variables must not wait for a quorum, nor the guest for a storage.
+            let (adopted, ended) = futures::future::join(self.adopt_target(instance.as_deref()), end_pause).await;
+            adopted.and(ended)?;
+        } else {
+            end_pause.await?;
+        }
         let report = match self.moving.phase {
             MovePhase::Copying => self.copy(block).await.unwrap_or_else(|error| MoveReport::Failed(error.to_string())),
-            MovePhase::Switched => {
-                self.adopt_target(instance.as_deref()).await?;
-                self.delete_unused(&self.moving.from).await?
-            }
+            MovePhase::Switched => self.delete_unused(&self.moving.from).await?,
             MovePhase::Failed(_) => self.delete_unused(&self.moving.to).await?,
         };
         blixard_util::failpoint::reach(&self.shared.options.data_dir, "storage-move-report").await;
-        volumes.report(self.vm, VmReport::StorageMove { copy: self.moving.copy, report }).await
+        self.report(report).await
+    }
+
+    async fn report(&self, report: MoveReport) -> Result<()> {
+        self.shared.volumes.report(self.vm, VmReport::StorageMove { copy: self.moving.copy, report }).await
+    }
+
+    /// If an earlier daemon has paused the guest, the VM's actor resumes it after this report.
+    async fn end_pause(&self, instance: Option<&dyn Instance>) -> Result<()> {
+        let was_paused = self.shared.volumes.vm(self.vm.id)?.is_paused_for_move();
+        if was_paused {
+            self.report(MoveReport::Paused(false)).await?;
+        }
+        // Older rules do not record the pause.
+        if (was_paused || self.moving.phase == MovePhase::Switched)
+            && self.vm.run.guest_ready
+            && let Some(instance) = instance
+            && instance.vcpu_state().await == Ok(VcpuState::Running)
+        {
+            guest_clock::set(&self.shared.engine, self.vm.id, instance).await;
+        }
+        Ok(())
     }
 
     /// Checks that the cluster is still in this phase, and expects it of this node.
     async fn confirm(&self) -> Result<()> {
         self.shared.engine.sync().await?;
         let vm = self.shared.volumes.vm(self.vm.id)?;
-        if vm.operations.storage_move() == Some(self.moving) && vm.node == Some(self.shared.options.node) {
+        let is_same = |now: &StorageMove| now.copy == self.moving.copy && now.phase == self.moving.phase;
+        if vm.operations.storage_move().is_some_and(is_same) && vm.node == Some(self.shared.options.node) {
             return Ok(());
         }
         Err(Refusal::stale("the move has gone on").into())
@@ -162,6 +192,11 @@ impl Mover<'_> {
         block.open_target(&self.device, self.moving.copy, &self.device_on(target).await?.1).await?;
         volumes.admit_writer(self.vm, &[(target, DISK)]).await?;
         block.mirror(&self.device, self.moving.copy).await?;
+        // The report comes first: a dead daemon could not explain the pause, and without a quorum the guest runs on.
+        if self.shared.engine.state().rules() >= RULES_CALLS {
+            self.report(MoveReport::Paused(true)).await?;
+        }
+        block.prepare_switch().await?;
         Ok(uses_image)
     }
 

@@ -1,13 +1,18 @@
 //! Moves a disk of a running QEMU to another storage with `blockdev-mirror`.
 //!
 //! As in a merge, the job is finalized by hand. While it is pending both copies are equal, and the log chooses one.
+//!
+//! Only the daemon can learn that choice, so no guard can release the guest as in a merge. Nor can the guest go on
+//! writing to both copies, because a mirror hides the target's errors from it. It is paused instead, so that its
+//! requests do not time out.
 
 use super::block_job::{create_mirror, find, transient, wait_for};
 use super::devices::flash::{VARS_NODE, file_node};
 use super::disk_chain::{self, Nodes, close_unused_layers};
 use super::firmware::prepare_uefi;
-use super::qmp::{self, JobStatus, Monitor};
-use crate::{BlockSource, HypervisorError, LaunchSpec, VarStore};
+use super::migration::{FLUSH_TIMEOUT, flush_once};
+use super::qmp::{self, JobStatus, Monitor, RunState};
+use crate::{BlockSource, Devices, HypervisorError, LaunchSpec, VarStore};
 use serde_json::Value;
 use std::path::Path;
 use tokio::sync::Mutex;
@@ -16,6 +21,13 @@ type Result<T> = std::result::Result<T, HypervisorError>;
 
 /// A VM has one move at a time.
 const JOB: &str = "move";
+
+/// What the lock on the vCPUs guards.
+#[derive(Debug, Default)]
+pub(super) struct Vcpus {
+    /// A move has stopped them, and nobody has paused or resumed the guest since.
+    pub(super) are_stopped_for_move: bool,
+}
 
 fn target_node(device: &str, id: u64) -> String {
     format!("{device}-m{id}")
@@ -35,11 +47,17 @@ pub(super) async fn open_target(
     disk_chain::open(monitor, spec, &target_node(device, id), target, image.into()).await
 }
 
-pub(super) async fn mirror(monitor: &Monitor, vcpu_lock: &Mutex<()>, device: &str, id: u64) -> Result<()> {
+pub(super) async fn mirror(monitor: &Monitor, vcpu_lock: &Mutex<Vcpus>, device: &str, id: u64) -> Result<()> {
     copy(monitor, vcpu_lock, &Nodes::query(monitor, device).await?.active, &target_node(device, id), false).await
 }
 
-async fn copy(monitor: &Monitor, vcpu_lock: &Mutex<()>, device: &str, target: &str, auto_finalize: bool) -> Result<()> {
+async fn copy(
+    monitor: &Monitor,
+    vcpu_lock: &Mutex<Vcpus>,
+    device: &str,
+    target: &str,
+    auto_finalize: bool,
+) -> Result<()> {
     // With write-blocking, the copy converges however fast the guest writes.
     let job = qmp::BlockdevMirror {
         job_id: JOB,
@@ -54,7 +72,32 @@ async fn copy(monitor: &Monitor, vcpu_lock: &Mutex<()>, device: &str, target: &s
     create_mirror(monitor, JOB, job).await?;
     drop(turn);
     wait_for(monitor, JOB, &[JobStatus::Ready]).await?;
+    check_job(monitor).await
+}
+
+/// QEMU flushes all disks when it stops a guest, so their dirty pages would prolong the pause.
+pub(super) async fn write_back(devices: &Devices) {
+    for device in &devices.list {
+        if let Some(BlockSource::Qcow2(chain)) = device.source() {
+            // A disk must be able to leave a failing storage.
+            let _best_effort = tokio::time::timeout(FLUSH_TIMEOUT, flush_once(&[&chain.active], || {})).await;
+        }
+    }
+}
+
+pub(super) async fn prepare_switch(monitor: &Monitor, vcpu_lock: &Mutex<Vcpus>) -> Result<()> {
+    let mut vcpus = vcpu_lock.lock().await;
+    if monitor.run_state().await? == RunState::Running {
+        // This comes first, because the command takes effect even if this future is dropped.
+        vcpus.are_stopped_for_move = true;
+        monitor.execute_within(FLUSH_TIMEOUT, qmp::Stop {}).await?;
+    }
+    drop(vcpus);
     check_job(monitor).await?;
+    complete(monitor).await
+}
+
+async fn complete(monitor: &Monitor) -> Result<()> {
     monitor.execute(qmp::JobComplete { id: JOB }).await?;
     wait_for(monitor, JOB, &[JobStatus::Pending]).await?;
     check_job(monitor).await
@@ -66,7 +109,13 @@ async fn check_job(monitor: &Monitor) -> Result<()> {
 }
 
 /// `switch_to` is the id of a move that the log has confirmed.
-pub(super) async fn end(monitor: &Monitor, run_dir: &Path, device: &str, switch_to: Option<u64>) -> Result<()> {
+pub(super) async fn end(
+    monitor: &Monitor,
+    vcpu_lock: &Mutex<Vcpus>,
+    run_dir: &Path,
+    device: &str,
+    switch_to: Option<u64>,
+) -> Result<()> {
     end_job(monitor, switch_to.is_some()).await?;
     if let Some(id) = switch_to
         && Nodes::query(monitor, device).await?.active != target_node(device, id)
@@ -75,6 +124,12 @@ pub(super) async fn end(monitor: &Monitor, run_dir: &Path, device: &str, switch_
         let _exited = monitor.execute(qmp::Quit {}).await;
         return Err(transient("QEMU did not switch to the new disk, and was stopped"));
     }
+    let mut vcpus = vcpu_lock.lock().await;
+    if vcpus.are_stopped_for_move {
+        monitor.execute(qmp::Cont {}).await?;
+        vcpus.are_stopped_for_move = false;
+    }
+    drop(vcpus);
     close_unused_layers(monitor, device, run_dir).await
 }
 
@@ -92,7 +147,7 @@ async fn end_job(monitor: &Monitor, should_switch: bool) -> Result<()> {
 /// This job finalizes itself, because a write to flash that had to wait would block all of QEMU.
 pub(super) async fn move_uefi_vars(
     monitor: &Monitor,
-    vcpu_lock: &Mutex<()>,
+    vcpu_lock: &Mutex<Vcpus>,
     spec: &LaunchSpec,
     id: u64,
     target: &VarStore,
@@ -111,6 +166,7 @@ pub(super) async fn move_uefi_vars(
             }
         }
         copy(monitor, vcpu_lock, &old, &new, true).await?;
+        complete(monitor).await?;
         end_job(monitor, true).await?;
     }
     for old in disk_chain::node_names(monitor).await?.into_iter().filter(is_old) {

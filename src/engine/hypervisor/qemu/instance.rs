@@ -57,7 +57,7 @@ pub(super) struct QemuInstance {
     devices: LiveDevices,
     screen: Option<QemuScreen>,
     /// Held while a merge may have stopped the guest, and while the guest is being paused or resumed.
-    vcpu_lock: Mutex<()>,
+    vcpu_lock: Mutex<disk_move::Vcpus>,
     /// Its memory was loaded from a file, and its disks may have grown since that was saved.
     has_stale_sizes: AtomicBool,
     process: Arc<Process>,
@@ -117,7 +117,7 @@ impl QemuInstance {
         Ok(QemuInstance {
             screen: has_display.then(|| QemuScreen { monitor: monitor.clone(), run_dir: run_dir.clone().into() }),
             devices: LiveDevices::new(monitor.clone(), spec),
-            vcpu_lock: Mutex::new(()),
+            vcpu_lock: Mutex::default(),
             has_stale_sizes,
             record,
             run_dir,
@@ -283,11 +283,17 @@ impl BlockControl for QemuInstance {
     }
 
     async fn mirror(&self, device: &str, id: u64) -> Result<(), HypervisorError> {
-        disk_move::mirror(&self.monitor, &self.vcpu_lock, device, id).await
+        disk_move::mirror(&self.monitor, &self.vcpu_lock, device, id).await?;
+        disk_move::write_back(&self.devices.current()).await;
+        Ok(())
+    }
+
+    async fn prepare_switch(&self) -> Result<(), HypervisorError> {
+        disk_move::prepare_switch(&self.monitor, &self.vcpu_lock).await
     }
 
     async fn end_move(&self, device: &str, switch_to: Option<u64>) -> Result<(), HypervisorError> {
-        disk_move::end(&self.monitor, &self.run_dir, device, switch_to).await
+        disk_move::end(&self.monitor, &self.vcpu_lock, &self.run_dir, device, switch_to).await
     }
 
     async fn move_uefi_vars(&self, id: u64, target: &VarStore) -> Result<(), HypervisorError> {
@@ -378,7 +384,8 @@ impl Power for QemuInstance {
     }
 
     async fn pause(&self) -> Result<(), HypervisorError> {
-        let _turn = self.vcpu_lock.lock().await;
+        let mut vcpus = self.vcpu_lock.lock().await;
+        vcpus.are_stopped_for_move = false;
         self.monitor.execute(qmp::Stop {}).await.map(drop)
     }
 
@@ -388,7 +395,8 @@ impl Power for QemuInstance {
             return Err(incomplete_error());
         }
         self.channel.start().notify_one();
-        let _turn = self.vcpu_lock.lock().await;
+        let mut vcpus = self.vcpu_lock.lock().await;
+        vcpus.are_stopped_for_move = false;
         self.monitor.execute(qmp::Cont {}).await?;
         // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
         if self.is_incoming {

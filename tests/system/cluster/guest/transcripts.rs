@@ -90,6 +90,11 @@ fn a_guest_on_ceph_fails_over_and_its_predecessor_is_fenced() {
 }
 
 #[test]
+fn a_guest_is_paused_while_its_storage_move_lacks_a_daemon() {
+    run(shared, 3, "move-switch");
+}
+
+#[test]
 fn a_plan_saves_prunes_copies_and_restores() {
     run(local, 2, "plans");
 }

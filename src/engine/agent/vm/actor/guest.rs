@@ -2,12 +2,12 @@
 
 use super::{VmActor, sleep_until, with_timeout};
 use crate::vm::decide::grace_ms;
+use crate::vm::guest_clock;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::{Vm, VmReport};
 use std::time::Duration;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
-const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VmActor {
     /// Handles a guest reboot, which loses any pending power-off request.
@@ -63,16 +63,7 @@ impl VmActor {
         Ok(())
     }
 
-    /// Sets the guest's clock, which does not advance while the VM is paused.
     pub(super) async fn set_clock(&self, instance: &dyn Instance) {
-        let Ok(now) = self.shared.engine.clock().skew() else { return };
-        let request = async {
-            let guest = instance.guest().await.map_err(|error| error.to_string())?;
-            guest.write_ctl(&format!("clock {}", now.wall_ms)).await.map_err(|error| error.to_string())
-        };
-        let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
-        if let Err(error) = result.unwrap_or_else(|_| Err("the guest did not respond".to_owned())) {
-            blixard_util::debug!(vm = %self.id, error, "cannot set the guest's clock");
-        }
+        guest_clock::set(&self.shared.engine, self.id, instance).await;
     }
 }

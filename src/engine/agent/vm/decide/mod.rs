@@ -292,6 +292,8 @@ fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
                 VmStep::Report(VmReport::Trouble { message: Condition::WriteFailed(fault).to_string() })
             }
             (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
+            // The guest's I/O would hang until the switch is over.
+            (DesiredState::Running, _, _) if vm.is_paused_for_move() => VmStep::Wait,
             (DesiredState::Running, VcpuState::Paused | VcpuState::Inactive, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),

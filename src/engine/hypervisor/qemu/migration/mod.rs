@@ -30,3 +30,4 @@ pub(super) use saved::{load, save};
 pub use saved::{resume_job_vm, save_job_vm};
 pub(super) use source::{abort, send};
 pub(super) use target::{announce, receive};
+pub(super) use writeback::{FLUSH_TIMEOUT, flush_once};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a slow flush may hold up a migration.
-pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 const SLOW_FLUSH: Duration = Duration::from_secs(1);
 
@@ -29,7 +29,7 @@ pub(super) async fn run(disks: &[&Path], on_slow: impl Fn()) -> Result<Infallibl
 }
 
 /// Writes back the pages that the guest dirtied before the migration.
-pub(super) async fn flush_once(disks: &[&Path], on_slow: impl Fn()) -> Result<(), HypervisorError> {
+pub(crate) async fn flush_once(disks: &[&Path], on_slow: impl Fn()) -> Result<(), HypervisorError> {
     flush(open(disks).await?, on_slow).await
 }
 
