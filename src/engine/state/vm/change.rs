@@ -131,7 +131,8 @@ impl State {
         let needed = if *vm.owner == *user { Permission::Create } else { Permission::Administer };
         let is_allowed = self.may(user, AccessTarget::Cluster, needed)
             && self.may(user, AccessTarget::Vm(vm.id), Permission::Control);
-        if !is_allowed || owner.unwrap_or(user) != &*vm.owner || vm.actual == ActualState::Deleting {
+        let is_busy = vm.actual == ActualState::Deleting || check_nothing_deferred(self, vm).is_err();
+        if !is_allowed || owner.unwrap_or(user) != &*vm.owner || is_busy {
             return false;
         }
         let keeps_address = given.pool() == vm.spec.pool() && (given.ip.is_none() || given.ip == vm.ip);
