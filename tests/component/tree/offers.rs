@@ -1,7 +1,7 @@
 //! The verbs that `/schema` offers in a state are those that the state machine acts on. The test plays the node's part.
 
 use super::harness::Cluster;
-use blixard::engine::state::{Command, DiskJobOutcome, MemoryFile, VirtualHardware, VmId, VmReport};
+use blixard::engine::state::{Command, DiskJobOutcome, MemoryFile, Platform, VirtualHardware, VmId, VmReport};
 use blixard::text::kv;
 use serde_json::Value;
 
@@ -27,6 +27,13 @@ async fn take_step(cluster: &Cluster, object: &str, step: &str) {
     let reports = match step {
         "RUN" => {
             let [accelerator, machine_type, cpu_model] = ["kvm", "q35-7", "Nehalem"].map(str::to_owned);
+            let platform = Platform {
+                accelerator: accelerator.clone(),
+                machine_types: vec![machine_type.clone()],
+                cpu_models: vec![cpu_model.clone()],
+                ..Platform::default()
+            };
+            cluster.report(Command::NodePlatform(platform)).await;
             let hardware = VirtualHardware { accelerator, machine_type, cpu_model, cpu_features: Default::default() };
             vec![VmReport::Started { pid: 7 }, VmReport::Hardware(hardware.into()), VmReport::GuestReady]
         }
@@ -115,7 +122,7 @@ async fn a_plan_is_offered_the_verbs_that_change_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_and_queues_are_offered_the_verbs_that_change_them() {
     let cases = [("pending", "", ""), ("assigned", "go", ""), ("cancelled", "cancel", "")];
-    compare("jobs/1", ("jobs/new", "cmd=true"), &cases, "go,cancel,retry,delete").await;
+    compare("jobs/1", ("jobs/new", "cmd=true in=open"), &cases, "go,cancel,retry,delete").await;
     let cases = [("open", "", ""), ("paused", "pause", "")];
     compare("jobs/queues/batch", ("jobs/new", "cmd=true queue=batch"), &cases, "pause,resume").await;
 }
