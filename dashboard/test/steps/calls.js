@@ -10,8 +10,6 @@ import { blixard } from "../support.js";
 
 /** @param {Page} page */
 export async function backupOutlastsItsPage(page) {
-  // It falls asleep during the next steps.
-  blixard("set", "shop", "idle=10s");
   await visit(page, "vms/shop/backups");
   await press(page, "Restore");
   await fill(page, { name: "web" });
@@ -38,6 +36,8 @@ export async function backupOutlastsItsPage(page) {
 
 /** There are more of them than a browser has connections. @param {Page} page */
 export async function waitingCallsLeaveThePageUsable(page) {
+  // It falls asleep meanwhile, for the next step.
+  blixard("set", "shop", "idle=10s");
   const names = [20, 21, 22, 23, 24, 25, 26].map((number) => `bulk-${number}`);
   for (const name of names) blixard("set", name, "memory=64M", "after=bulk-1", "tags=held");
   await visit(page, "vms?filter=tag=held");
