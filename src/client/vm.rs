@@ -34,7 +34,10 @@ impl Vm {
 
     /// Sends lines in the syntax of `ctl`, such as `attach volume=data`, in one transaction.
     pub async fn call(&self, lines: &str) -> Result<Call, Error> {
-        self.cluster.call(&self.directory()?, lines).await
+        match self.cluster.call(&self.directory()?, lines).await {
+            Err(error) if error.code() == Some(Code::NotDirectory) => Err(Error::NoVm(self.name.clone())),
+            called => called,
+        }
     }
 
     /// Starts it. The call is done when the VM runs; [`Vm::ready`] waits for its guest.

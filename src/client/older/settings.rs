@@ -36,7 +36,7 @@ pub(super) async fn wait(
     match view.ssh_keys.as_deref() {
         Some("pending") if has_keys => warnings.push(format!("{label} gets the keys when its guest is ready")),
         Some(outcome) if has_keys && outcome.starts_with("failed") => {
-            return Err(failed(format!("ssh-key= {outcome}; it is retried")));
+            return Err(failed(format!("VM {label}: ssh-key= {outcome}; it is retried")));
         }
         _ => {}
     }
