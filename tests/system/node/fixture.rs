@@ -23,6 +23,13 @@ pub fn init_cluster(data: &Path, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// An example target, which Cargo builds with the tests.
+pub fn example(name: &str) -> PathBuf {
+    let program = Path::new(env!("CARGO_BIN_EXE_blixard")).with_file_name("examples").join(name);
+    assert!(program.exists(), "{} is missing: cargo build --example {name}", program.display());
+    program
+}
+
 /// A node whose data, mount and socket are under one temporary directory.
 pub struct Node {
     dir: tempfile::TempDir,
@@ -30,6 +37,8 @@ pub struct Node {
     process: Option<Child>,
     /// Extra environment variables for the daemon.
     pub environment: Vec<(&'static str, String)>,
+    /// The daemon's program, which may be that of another release.
+    pub program: PathBuf,
 }
 
 impl Node {
@@ -51,7 +60,13 @@ impl Node {
     pub fn prepared(prepare: impl FnOnce(&Path) -> Vec<String>) -> Node {
         let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = prepare(dir.path());
-        let mut node = Node { dir, arguments, process: None, environment: Vec::new() };
+        let mut node = Node {
+            dir,
+            arguments,
+            process: None,
+            environment: Vec::new(),
+            program: env!("CARGO_BIN_EXE_blixard").into(),
+        };
         node.start();
         node
     }
@@ -60,7 +75,7 @@ impl Node {
     pub fn unstarted(arguments: &[&str]) -> Node {
         let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = arguments.iter().map(|a| (*a).to_owned()).collect();
-        Node { dir, arguments, process: None, environment: Vec::new() }
+        Node { dir, arguments, process: None, environment: Vec::new(), program: env!("CARGO_BIN_EXE_blixard").into() }
     }
 
     /// The directory that holds all of the node's files.
@@ -114,7 +129,7 @@ impl Node {
     pub fn command(&self) -> Command {
         self.ensure_cluster(&[]);
         let log_file = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
+        let mut command = Command::new(&self.program);
         command
             .args(["serve", "--data", self.data().to_str().unwrap(), "--mount", self.mount().to_str().unwrap()])
             .args(&self.arguments)

@@ -15,7 +15,7 @@ pub fn run_transcript(node: &Node, shell: &str, name: &str) {
 }
 
 /// The transcript also gets an empty directory, `$SCRATCH`.
-fn run_with(node: &Node, shell: &str, name: &str, variables: &[(&str, &str)]) {
+pub fn run_with(node: &Node, shell: &str, name: &str, variables: &[(&str, &str)]) {
     let (steps, scratch) = (load_steps(name), tempfile::tempdir().unwrap());
     let variables = [variables, &[("SCRATCH", scratch.path().to_str().unwrap())]].concat();
     let output = node.shell_with(shell, &to_script(&steps), &variables);

@@ -24,9 +24,11 @@ $ guest held 'killall sleep'; blixard delete -f busy used; echo >vms/dev/console
 1
 held stopped
 
-# A VM that needs it wakes it, and so does a change of its hardware.
-$ falls_asleep dev; launch app after=dev; cat vms/dev/state; blixard delete -f app; falls_asleep dev; blixard set dev cpus=2 2>/dev/null; value vms/dev warning; blixard set dev cpus=1
+# A VM that needs it wakes it. A change of its hardware does not, but keeps it awake after its next wake.
+$ falls_asleep dev; launch app after=dev; cat vms/dev/state; blixard delete -f app; falls_asleep dev; blixard set dev cpus=2 2>/dev/null; cat vms/dev/state; blixard resume dev; value vms/dev warning; blixard set dev cpus=1
 running
+asleep
+dev running
 it cannot sleep: it needs a restart for cpus=2
 
 # On a full disk it runs on.

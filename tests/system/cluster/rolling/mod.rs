@@ -15,12 +15,9 @@ mod soak;
 /// A command that needs `RULES_DISK_IMAGES`, which the first release lacks.
 const NEW_VM: &str = "name=published image=tiny publish=18080:80\n";
 
-/// The stand-in for the older release, which Cargo builds with the tests.
+/// The stand-in for the older release.
 fn older_binary() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let program = test.parent().and_then(|deps| deps.parent()).unwrap().join("examples/older");
-    assert!(program.exists(), "{} is missing: cargo build --example older", program.display());
-    program
+    crate::node::fixture::example("older")
 }
 
 /// Asserts that every node refuses a new-format command while one of the `old` nodes cannot read it.

@@ -10,7 +10,9 @@ use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters, lea
 use crate::cluster::processes::Leftovers;
 use crate::support::wait::wait_for;
 use blixard::engine::state::ENTRY_FORMAT;
-use blixard::engine::state::rules::{RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_VOLUMES};
+use blixard::engine::state::rules::{
+    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +32,11 @@ fn release_b30a01da_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node(
 #[test]
 fn release_40cd7544_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
     upgrade_from(RULES_VOLUMES);
+}
+
+#[test]
+fn release_ca313cec_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
+    upgrade_from(RULES_VOLUME_LIFECYCLE);
 }
 
 fn upgrade_from(rules: u8) {
