@@ -17,7 +17,7 @@ pub(super) struct Deferred {
     /// It runs with the rights that this user has by then.
     pub(super) user: String,
     pub(super) call: Option<CallId>,
-    requested_ms: u64,
+    pub(super) requested_ms: u64,
     /// A verb wakes its VM only once, because an expiry may stop that again at once.
     pub(super) has_woken: bool,
 }

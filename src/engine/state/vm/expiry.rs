@@ -2,6 +2,7 @@
 //! appends an entry when one is due.
 
 use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use crate::call::deferred::pending_deletion;
 use crate::clocks::Step;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
@@ -28,7 +29,9 @@ impl VmSpec {
 
 pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     let is_stopping = |vm: &Vm| vm.is_active() && vm.desired == DesiredState::Stopped;
-    let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_stopping(vm));
+    // A forced deletion may be waking it, so that its guest can flush its volumes.
+    let is_leaving = |vm: &Vm| is_stopping(vm) || pending_deletion(tx.state, vm.id).is_some();
+    let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_leaving(vm));
     for id in Vec::from_iter(due.map(|vm| vm.id)) {
         let mut vm = tx.state.vms.existing(id)?;
         // The guest gets the time to unmount the volumes that outlive it.
