@@ -33,6 +33,10 @@ impl Inventory {
         // An owner may just have been changed through another node.
         read_optional(client, "sync").await?;
         for vm in read_list::<view::Vm>(client, "vms").await? {
+            // Anonymous readers get only names and states, by which no disk would seem to be missing.
+            if vm.owner.is_empty() {
+                return Err(Failure::Vm("no permission to read the VMs: use a certificate or a token".to_owned()));
+            }
             inventory.vms.extend(vm.identity.clone().map(|identity| (Identity::Vm(identity), vm)));
         }
         for volume in read_list::<view::Volume>(client, "volumes").await? {

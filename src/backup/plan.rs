@@ -94,6 +94,10 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
         Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
+        Action::CheckOrigin { backup, vm } => {
+            let catalog = visible_backups(client, job, &Store::open(dir)).await?;
+            check_origin(&catalog, backup, &client.vm(vm.0).view().await?)
+        }
         Action::Restore { backup, name, replace, attributes } => {
             let mut store = Store::open(dir);
             store.progress.enable();
@@ -101,6 +105,16 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
     }
+}
+
+fn check_origin(catalog: &Catalog, backup: &str, vm: &view::Vm) -> Result<(), Failure> {
+    let origin = &catalog.select(Some(backup))?.identity;
+    let is_of_vm = catalog.cluster.vms.get(origin).is_some_and(|saved| saved.id == vm.id);
+    let volume = catalog.cluster.volumes.get(origin).map(|volume| format!("volumes/{}", volume.name));
+    if is_of_vm || vms::disk_directories(vm).into_iter().any(|disk| Some(disk) == volume) {
+        return Ok(());
+    }
+    Err(Failure::Vm(format!("invalid restart=: {backup} is no backup of VM {} or of its volumes", vm.label())))
 }
 
 /// Saves one VM with the rights of the user who asks.

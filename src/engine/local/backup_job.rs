@@ -34,6 +34,11 @@ pub enum Action {
         /// When the last successful run ended, or 0.
         last_run_ms: u64,
     },
+    /// Fails unless the backup is of this VM or of one of its volumes.
+    CheckOrigin {
+        backup: String,
+        vm: VmId,
+    },
     Restore {
         backup: String,
         name: Option<String>,

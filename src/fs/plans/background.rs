@@ -7,6 +7,7 @@ use blixard_text::{Refusal, kv::KeyValues, time::rfc3339};
 use blixard_util::atomic_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Each has a process, and they share the directories' bandwidth.
 const RUNNING_MAX: usize = 8;
+const RUNNING_PER_USER_MAX: usize = 4;
 /// The whole table is written at the start and the end of each request.
 const KEPT_MAX: usize = 100;
 
@@ -110,13 +112,15 @@ impl BackgroundRequests {
             _ => return Err(Refusal::invalid("invalid request: only a save or a restore runs in the background")),
         };
         let mut records = self.records.lock();
-        if records.iter().filter(|record| record.outcome.is_none()).count() >= RUNNING_MAX {
+        let running = Vec::from_iter(records.iter().filter(|record| record.outcome.is_none()));
+        let running_for_user = running.iter().filter(|record| record.user == user).count();
+        if running.len() >= RUNNING_MAX || running_for_user >= RUNNING_PER_USER_MAX {
             return Err(too_many());
         }
         let slot = self.accepted.try_reserve().map_err(|_| too_many())?;
         let id = records.last().map_or(1, |newest| newest.id + 1);
         if records.len() >= KEPT_MAX
-            && let Some(oldest) = records.iter().position(|record| record.outcome.is_some())
+            && let Some(oldest) = next_to_evict(&records)
         {
             records.remove(oldest);
         }
@@ -209,6 +213,14 @@ impl Record {
         }
         text.print()
     }
+}
+
+/// The oldest ended request of the user who has the most, so that nobody can displace the outcomes of others.
+fn next_to_evict(records: &[Record]) -> Option<usize> {
+    let count = |user: &str| records.iter().filter(|record| record.user == user).count();
+    let ended = records.iter().enumerate().filter(|(_, record)| record.outcome.is_some());
+    let (index, _) = ended.min_by_key(|(_, record)| Reverse(count(&record.user)))?;
+    Some(index)
 }
 
 pub(super) fn too_many() -> Refusal {

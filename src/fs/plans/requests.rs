@@ -33,6 +33,7 @@ pub(crate) const SAVE_USAGE: &str = "\
 # background=yes  the write starts it, and a close cancels nothing; the reply is its number in 'requests'
 ";
 
+const BACKUP_NAME_MAX: usize = 256;
 const SAVE_FILE: &str = "save";
 const REQUESTS_FILE: &str = "requests";
 
@@ -149,16 +150,22 @@ fn parse_restore(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal>
     let restart = match attributes.text("restart") {
         None => None,
         Some(name) if replace && is_background => {
-            Some(controlled_vm(&open.server.state(), &open.caller.user, name, "restore")?.id)
+            let state = open.server.state();
+            let vm = controlled_vm(&state, &open.caller.user, name, "restore")?;
+            if vm.spec.is_protected() {
+                return Err(Refusal::denied(format!("vm {name} is protected: set protect=no before a restore")));
+            }
+            Some(vm.id)
         }
         Some(_) => return Err(Refusal::invalid("invalid restart=: it needs replace=yes and background=yes")),
     };
+    let backup = attributes.text("backup").ok_or_else(|| Refusal::invalid("invalid restore: backup= is missing"))?;
+    if backup.len() > BACKUP_NAME_MAX {
+        return Err(Refusal::invalid(format!("invalid backup=: use at most {BACKUP_NAME_MAX} bytes")));
+    }
     let action = Action::Restore {
         attributes: spec.into_iter().map(|attr| format!("{}={}", attr.key, attr.value.unwrap_or_default())).collect(),
-        backup: attributes
-            .text("backup")
-            .ok_or_else(|| Refusal::invalid("invalid restore: backup= is missing"))?
-            .to_owned(),
+        backup: backup.to_owned(),
         name: attributes.parsed("name", parse_name)?,
         replace,
     };

@@ -1,7 +1,7 @@
 //! Runs the saves and restores that outlast their clients.
 
 use super::{Purpose, Runner};
-use blixard_engine::local::backup_job::{Phase, Progress};
+use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine_agent::until;
 use blixard_engine_state::{ActualState, Command, Conditions, Principal, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
@@ -21,8 +21,6 @@ enum RequestError {
     Stop(Refusal),
     #[error("{0}")]
     Process(String),
-    #[error("{0}; the VM stays stopped")]
-    LeftStopped(String),
     #[error("the VM is restored, but cannot be started: {0}")]
     Start(Refusal),
 }
@@ -50,6 +48,7 @@ impl Runner {
         let id = request.id;
         let plan = request.plan.clone();
         let cancel = request.cancel.clone();
+        let running_vm = request.restart.filter(|vm| self.is_in_state(*vm, ActualState::Running));
         let _guard = EndOnDrop(&self.background, id);
         self.save_table().await;
         // Nobody could see or cancel the request then.
@@ -60,7 +59,9 @@ impl Runner {
             () = plan_gone => Err(RequestError::PlanGone),
             outcome = self.carry_out(request) => outcome,
         };
-        self.background.end(id, outcome.map_err(|error| error.to_string()));
+        let is_left_stopped = running_vm.is_some_and(|vm| !self.is_in_state(vm, ActualState::Running));
+        let consequence = if is_left_stopped { "; the VM stays stopped" } else { "" };
+        self.background.end(id, outcome.map_err(|error| format!("{error}{consequence}")));
         self.save_table().await;
     }
 
@@ -76,6 +77,11 @@ impl Runner {
 
     async fn carry_out(&self, request: BackgroundRequest) -> Result<String, RequestError> {
         let BackgroundRequest { id, plan, user, action, restart, .. } = request;
+        // A mistake in the request must not stop the VM.
+        if let (Some(vm), Action::Restore { backup, .. }) = (restart, &action) {
+            let check = Action::CheckOrigin { backup: backup.clone(), vm };
+            self.work(&plan, &user, check, Purpose::Client).await.map_err(RequestError::Process)?;
+        }
         let work = self.work(&plan, &user, action, Purpose::Background(id));
         let Some(vm) = restart.filter(|vm| self.is_in_state(*vm, ActualState::Running)) else {
             return work.await.map_err(RequestError::Process);
@@ -83,7 +89,7 @@ impl Runner {
         self.background.advance(id, Progress { phase: Phase::Stopping, done_bytes: 0, total_bytes: 0 });
         self.stop_vm(&user, vm, Duration::from_millis(plan.spec.timeout_ms)).await.map_err(RequestError::Stop)?;
         // After a failure, only some of its disks may have been replaced.
-        let output = work.await.map_err(RequestError::LeftStopped)?;
+        let output = work.await.map_err(RequestError::Process)?;
         self.background.advance(id, Progress { phase: Phase::Starting, done_bytes: 0, total_bytes: 0 });
         self.submit(&user, vm, VmVerb::Start).await.map_err(RequestError::Start)?;
         Ok(output)

@@ -78,6 +78,11 @@ $ lab kill beta; exec 7<&-; lab start beta; eventually is 4 failed; eventually h
 error it was cancelled
 error its node was restarted...
 
+# A mistake in the request does not stop the VM.
+$ ctl db start; ask restore 'backup=typo replace=yes restart=db'; eventually is 5 failed; request 5 | grep ^phase; value vms/db state
+phase preparing
+running
+
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
 $ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
