@@ -15,7 +15,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
+use std::time::Duration;
+use tokio::time::timeout;
 
+pub(crate) const SET_TIMEOUT: Duration = Duration::from_secs(30);
 /// The verbs whose work may take hours, or wait for a node's return. Only `--wait` waits for them.
 const BACKGROUND_VERBS: [&str; 3] = ["drain", "leave", "search"];
 
@@ -109,9 +112,12 @@ impl Verb {
         if BACKGROUND_VERBS.contains(&verb) {
             return Ok(());
         }
-        let outcome = with_spinner(&format!("waiting for {directory}"), call.wait()).await;
+        let limit = if verb == "set" { SET_TIMEOUT } else { Duration::MAX };
+        let outcome = with_spinner(&format!("waiting for {directory}"), timeout(limit, call.wait())).await;
         call.warnings().iter().for_each(warn);
-        Ok(outcome?)
+        let timed_out =
+            format!("timed out: the change is recorded, but {directory} does not have it yet; see its status");
+        Ok(outcome.map_err(|_| Failure::Object(timed_out))??)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::parse_duration;
 use super::wait::{self, Deadline};
 use blixard_client::internal::line;
-use blixard_client::{Call, Cluster, view};
+use blixard_client::{Call, Cluster, Error, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::{print, warn};
 use clap::Args;
@@ -81,12 +81,14 @@ async fn await_ready(client: &Cluster, call: &mut Call, ids: &[String], deadline
 /// earlier run, and so they stay.
 async fn roll_back(client: &Cluster, fork: &Fork, forks: &[view::Vm], failure: Failure) -> Failure {
     let is_keyed = fork.attrs.iter().any(|word| word.starts_with("id="));
+    // What the node has spared may be in use.
+    let must_stay = is_keyed || matches!(failure, Failure::Client(Error::Failed { .. }));
     let remaining = forks.iter().map(|status| async move {
         let vm = client.vm(status.id);
         if matches!(vm.find().await, Ok(None)) {
             return None;
         }
-        let is_deleted = !is_keyed && matches!(timeout(DELETE_TIMEOUT, vm.discard_fork(status)).await, Ok(Ok(())));
+        let is_deleted = !must_stay && matches!(timeout(DELETE_TIMEOUT, vm.discard_fork(status)).await, Ok(Ok(())));
         (!is_deleted).then(|| status.id.to_string())
     });
     match Vec::from_iter(join_all(remaining).await.into_iter().flatten()).join(" ").as_str() {

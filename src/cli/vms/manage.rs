@@ -7,7 +7,9 @@ use super::group::Group;
 use super::wait::{self, Deadline};
 use crate::kind;
 use crate::objects::read::read_one;
-use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, confirm_deletion, for_each, split_operands, verb_line};
+use crate::objects::write::{
+    NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, for_each, split_operands, verb_line,
+};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::env_file;
@@ -23,8 +25,9 @@ use std::time::Duration;
 
 /// A node that is down deletes its VMs when it is back.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A sleeping VM with volumes has to wake and shut down first.
-const FORCED_DELETE_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+const KILL_AND_DELETE_TIMEOUT: Duration = Duration::from_secs(90);
+/// For a verb that may have to wait until a guest has woken or booted.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 #[derive(Debug, Clone, Args)]
 pub struct Set {
@@ -64,9 +67,11 @@ impl Set {
             return Err(NO_ATTRIBUTE);
         }
         let line = verb_line("set", &attrs);
+        let sets_keys = attrs.iter().any(|word| word.starts_with("ssh-key"));
         let set = async |status: &view::Vm| {
             let vm = client.vm(status.id);
-            wait::outcome(&vm, &mut vm.call(&line).await?, Deadline::NEVER).await
+            let limit = if sets_keys || status.state == VmState::Asleep { GUEST_TIMEOUT } else { SET_TIMEOUT };
+            wait::outcome(&vm, &mut vm.call(&line).await?, Deadline::after(Some(limit))).await
         };
         Ok(for_each(&select(client, names, &self.group).await?, set).await)
     }
@@ -103,7 +108,7 @@ impl Delete {
                 Err(error) => print_error(Failure::from(error)),
             }
         }
-        let deadline = Deadline::after(Some(if self.force { FORCED_DELETE_TIMEOUT } else { DELETE_TIMEOUT }));
+        let deadline = Deadline::after(families.iter().map(|(vm, _)| deletion_timeout(vm)).max());
         let finish = async |vm: Vm, call: Result<Call, Error>| await_deletion(&vm, call, deadline).await;
         let results: Vec<_> = with_spinner("deleting", batch.results(&finish).collect()).await;
         if results.iter().any(|result| matches!(result, Ok(Deletion::Continues))) {
@@ -120,6 +125,14 @@ impl Delete {
     }
 }
 
+fn deletion_timeout(vm: &view::Vm) -> Duration {
+    match vm.state {
+        VmState::Asleep => GUEST_TIMEOUT,
+        VmState::Stopped | VmState::Failed | VmState::Deleting => DELETE_TIMEOUT,
+        _ => KILL_AND_DELETE_TIMEOUT,
+    }
+}
+
 enum Deletion {
     Complete,
     /// The VM keeps its ports, addresses and quota until its node has removed its files.
@@ -129,8 +142,10 @@ enum Deletion {
 async fn await_deletion(vm: &Vm, call: Result<Call, Error>, deadline: Deadline) -> Result<Deletion, Failure> {
     let reason = match deadline.run(async { call?.wait().await }).await {
         Some(Ok(())) => return Ok(Deletion::Complete),
+        None | Some(Err(Error::Unknown { .. })) => {
+            format!("it will be once it has stopped; 'blixard set {} protect=yes' keeps it", vm.name())
+        }
         Some(Err(error)) => error.to_string(),
-        None => "timed out; the request stays in effect".to_owned(),
     };
     match vm.find().await? {
         None => Ok(Deletion::Complete),

@@ -37,7 +37,8 @@ pub(super) async fn outcome(vm: &Vm, call: &mut Call, deadline: Deadline) -> Res
     let outcome = with_phase(vm, deadline.run(call.wait())).await;
     call.warnings().iter().for_each(warn);
     let name = vm.name();
-    let timed_out = || Failure::Vm(format!("timed out: VM {name} is still busy; see 'blixard cat vms/{name}/status'"));
+    let hint = format!("the request stays in effect; see 'blixard cat vms/{name}/status'");
+    let timed_out = || Failure::Vm(format!("timed out: VM {name} is still busy, and {hint}"));
     Ok(outcome.ok_or_else(timed_out)??)
 }
 
