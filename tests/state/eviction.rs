@@ -108,8 +108,8 @@ impl Twins {
         assert_eq!(archived, BTreeMap::new(), "the archive has only evicted jobs");
         let summary = |state: &State| {
             let counts: Vec<_> = JobState::ALL.iter().map(|each| state.jobs.count_in(*each)).collect();
-            let queues: Vec<_> =
-                state.queues.after(0).map(|(_, q)| (q.clone(), state.queues.status(&state.jobs, &q.name))).collect();
+            let load = |name: &str| (state.queues.counts(name), state.jobs.count_dead_letters(name));
+            let queues: Vec<_> = state.queues.after(0).map(|(_, q)| (q.clone(), load(&q.name))).collect();
             (counts, queues, state.jobs.next_due(), state.directory(ObjectKind::Job), state.usage_of("ann"))
         };
         assert_eq!(summary(evicting), summary(keeping));
