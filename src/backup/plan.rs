@@ -95,8 +95,11 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
         Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
         Action::CheckOrigin { backup, vm } => {
-            let catalog = visible_backups(client, job, &Store::open(dir)).await?;
-            check_origin(&catalog, backup, &client.vm(vm.0).view().await?)
+            let store = Store::open(dir);
+            let catalog = visible_backups(client, job, &store).await?;
+            check_origin(&catalog, backup, &client.vm(vm.0).view().await?)?;
+            // The restore would find damage only after the VM has stopped.
+            verify(&store, &catalog.select(Some(backup))?.backup, &mut ChunkSet::default())
         }
         Action::Restore { backup, name, replace, attributes } => {
             let mut store = Store::open(dir);

@@ -53,6 +53,8 @@ struct Record {
     /// The output of its process, or the reason for its failure.
     outcome: Option<Result<String, String>>,
     #[serde(skip)]
+    restart: Option<VmId>,
+    #[serde(skip)]
     cancel: CancellationToken,
 }
 
@@ -113,6 +115,9 @@ impl BackgroundRequests {
         };
         let mut records = self.records.lock();
         let running = Vec::from_iter(records.iter().filter(|record| record.outcome.is_none()));
+        if restart.is_some() && running.iter().any(|record| record.restart == restart) {
+            return Err(Refusal::busy("busy: another request is restoring this VM; wait for its end"));
+        }
         let running_for_user = running.iter().filter(|record| record.user == user).count();
         if running.len() >= RUNNING_MAX || running_for_user >= RUNNING_PER_USER_MAX {
             return Err(too_many());
@@ -135,6 +140,7 @@ impl BackgroundRequests {
             ended_ms: None,
             progress: Progress { phase: Phase::Preparing, done_bytes: 0, total_bytes: 0 },
             outcome: None,
+            restart,
             cancel: cancel.clone(),
         });
         slot.send(BackgroundRequest { id, plan: plan.clone(), user: user.to_owned(), action, restart, cancel });

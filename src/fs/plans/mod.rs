@@ -115,7 +115,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "requests",
         content: FileContent::Stream(requests::open_requests, Some(Permission::Create)),
         readers: Readers::USERS,
-        help: "the progress and outcomes of your saves and restores with background=yes; write cancel=NUMBER to end one",
+        help: "your saves and restores with background=yes; cancel=NUMBER ends one",
     },
 ];
 

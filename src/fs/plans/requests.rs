@@ -1,4 +1,4 @@
-//! `backups/NAME/list`, `originals`, `save`, `restore` and `requests`, which the node with the plan's directory answers.
+//! The files of `backups/NAME` that the node with the plan's directory answers, such as `save` and `restore`.
 
 use super::background::{BackgroundRequests, too_many};
 use super::render;
@@ -23,7 +23,7 @@ pub(crate) const RESTORE_USAGE: &str = "\
 # replace=yes   replaces the disks of the existing, stopped VM
 # spec='...'    attributes that replace the saved ones; ATTR= leaves one out
 # background=yes  the write starts it, and a close cancels nothing; the reply is its number in 'requests'
-# restart=VM    with replace=yes and background=yes: if this VM runs, stops it first and starts it after a success
+# restart=VM    with replace=yes and background=yes: stops this running or sleeping VM, and starts it after a success
 ";
 
 pub(crate) const SAVE_USAGE: &str = "\

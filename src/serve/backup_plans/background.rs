@@ -3,7 +3,7 @@
 use super::{Purpose, Runner};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine_agent::until;
-use blixard_engine_state::{ActualState, Command, Conditions, Principal, VmId, VmVerb};
+use blixard_engine_state::{ActualState, Command, Conditions, Principal, Vm, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -48,7 +48,7 @@ impl Runner {
         let id = request.id;
         let plan = request.plan.clone();
         let cancel = request.cancel.clone();
-        let running_vm = request.restart.filter(|vm| self.is_in_state(*vm, ActualState::Running));
+        let running_vm = request.restart.filter(|vm| self.holds(*vm, is_in_service));
         let _guard = EndOnDrop(&self.background, id);
         self.save_table().await;
         // Nobody could see or cancel the request then.
@@ -59,7 +59,7 @@ impl Runner {
             () = plan_gone => Err(RequestError::PlanGone),
             outcome = self.carry_out(request) => outcome,
         };
-        let is_left_stopped = running_vm.is_some_and(|vm| !self.is_in_state(vm, ActualState::Running));
+        let is_left_stopped = running_vm.is_some_and(|vm| !self.holds(vm, is_in_service));
         let consequence = if is_left_stopped { "; the VM stays stopped" } else { "" };
         self.background.end(id, outcome.map_err(|error| format!("{error}{consequence}")));
         self.save_table().await;
@@ -77,13 +77,13 @@ impl Runner {
 
     async fn carry_out(&self, request: BackgroundRequest) -> Result<String, RequestError> {
         let BackgroundRequest { id, plan, user, action, restart, .. } = request;
-        // A mistake in the request must not stop the VM.
+        // A mistake in the request or a damaged backup must not stop the VM.
         if let (Some(vm), Action::Restore { backup, .. }) = (restart, &action) {
             let check = Action::CheckOrigin { backup: backup.clone(), vm };
             self.work(&plan, &user, check, Purpose::Client).await.map_err(RequestError::Process)?;
         }
         let work = self.work(&plan, &user, action, Purpose::Background(id));
-        let Some(vm) = restart.filter(|vm| self.is_in_state(*vm, ActualState::Running)) else {
+        let Some(vm) = restart.filter(|vm| self.holds(*vm, is_in_service)) else {
             return work.await.map_err(RequestError::Process);
         };
         self.background.advance(id, Progress { phase: Phase::Stopping, done_bytes: 0, total_bytes: 0 });
@@ -96,8 +96,14 @@ impl Runner {
     }
 
     async fn stop_vm(&self, user: &str, vm: VmId, limit: Duration) -> Result<(), Refusal> {
-        self.submit(user, vm, VmVerb::Stop { grace_ms: None }).await?;
-        let stopped = until(&self.engine, || !self.is_in_state(vm, ActualState::Stopping));
+        // A plain stop would only suspend a sleeper, whose guest has yet to flush its volumes.
+        let verb = if self.holds(vm, is_sleeper) {
+            VmVerb::ShutDown { grace_ms: None }
+        } else {
+            VmVerb::Stop { grace_ms: None }
+        };
+        self.submit(user, vm, verb).await?;
+        let stopped = until(&self.engine, || !self.holds(vm, |vm| vm.is_active() || is_sleeper(vm)));
         tokio::time::timeout(limit, stopped).await.map_err(|_| Refusal::timed_out("timed out waiting for its node"))
     }
 
@@ -107,7 +113,15 @@ impl Runner {
         Ok(())
     }
 
-    fn is_in_state(&self, vm: VmId, actual: ActualState) -> bool {
-        self.engine.state().vms.get(vm).is_some_and(|vm| vm.actual == actual)
+    fn holds(&self, vm: VmId, condition: fn(&Vm) -> bool) -> bool {
+        self.engine.state().vms.get(vm).is_some_and(|vm| condition(vm))
     }
+}
+
+fn is_sleeper(vm: &Vm) -> bool {
+    vm.is_falling_asleep() || vm.is_asleep() || vm.is_waking()
+}
+
+fn is_in_service(vm: &Vm) -> bool {
+    vm.actual == ActualState::Running || is_sleeper(vm)
 }
