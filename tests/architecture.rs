@@ -101,6 +101,13 @@ const PURE: &[&str] = &[
     "util::mutants",
     "util::no_size_hints",
 ];
+/// Types that only hold data, although their modules are not pure.
+const PLAIN_DATA: &[&str] = &[
+    "engine::agent::condition::Condition",
+    "engine::hypervisor::HypervisorError",
+    "engine::hypervisor::VcpuState",
+    "engine::hypervisor::VmExit",
+];
 const IMPURE: &[&str] = &[
     "async_trait",
     "futures",
@@ -284,7 +291,7 @@ fn import_violations(module: &str, text: &str) -> Vec<String> {
 fn broken_rule(module: &str, path: &str) -> Option<String> {
     let is_pure = is_within_any(module, PURE);
     if let Some(target) = path.strip_prefix("crate::") {
-        if is_pure && !is_within_any(target, PURE) {
+        if is_pure && !is_within_any(target, PURE) && !is_within_any(target, PLAIN_DATA) {
             return Some("a pure module may import only pure modules".into());
         }
         let (layer, allowed) = layer_of(module)?;

@@ -121,8 +121,10 @@ async fn a_plan_is_offered_the_verbs_that_change_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_and_queues_are_offered_the_verbs_that_change_them() {
-    let cases = [("pending", "", ""), ("assigned", "go", ""), ("cancelled", "cancel", "")];
-    compare("jobs/1", ("jobs/new", "cmd=true in=open"), &cases, "go,cancel,retry,delete").await;
+    let lines = "go,cancel,retry,delete";
+    let cases = [("pending", "", ""), ("cancelled", "go,cancel", "")];
+    compare("jobs/1", ("jobs/new", "cmd=true in=open at=1h"), &cases, lines).await;
+    compare("jobs/1", ("jobs/new", "cmd=true in=none"), &[("assigned", "", "")], lines).await;
     let cases = [("open", "", ""), ("paused", "pause", "")];
     compare("jobs/queues/batch", ("jobs/new", "cmd=true queue=batch"), &cases, "pause,resume").await;
 }

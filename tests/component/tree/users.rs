@@ -42,6 +42,7 @@ const TABLE: &str = "
 /vms/events         rw  rw  rw  rw  rw
 /vms/1              ld  l   l   l   l
 /vms/1/ctl          rw  r   r   r   r
+/vms/1/call         rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
 /vms/1/vnc          rw  r   r   r   r
 /vms/1/save         rw  r   r   r   r
@@ -58,6 +59,7 @@ const TABLE: &str = "
 /vms/web            l   l   l   l   l
 /vms/2              ld  l   l   l   -
 /vms/2/ctl          rw  rw  rw  r   -
+/vms/2/call         rw  rw  rw  r   -
 /vms/2/console      rw  rw  rw  r   -
 /vms/2/vnc          rw  rw  rw  r   -
 /vms/2/save         rw  r   r   r   -
@@ -73,6 +75,7 @@ const TABLE: &str = "
 /vms/2/*            r   r   r   r   -
 /vms/3              ld  ld  l   l   -
 /vms/3/ctl          rw  rw  r   r   -
+/vms/3/call         rw  rw  r   r   -
 /vms/3/console      rw  rw  r   r   -
 /vms/3/vnc          rw  rw  r   r   -
 /vms/3/save         rw  rw  r   r   -
@@ -89,6 +92,7 @@ const TABLE: &str = "
 /vms/anns           l   l   l   l   -
 /vms/4              ld  l   l   l   ld
 /vms/4/ctl          rw  r   r   r   rw
+/vms/4/call         rw  r   r   r   rw
 /vms/4/console      rw  r   r   r   rw
 /vms/4/vnc          rw  r   r   r   rw
 /vms/4/save         rw  r   r   r   rw
@@ -107,6 +111,7 @@ const TABLE: &str = "
 /nodes/list         r   r   r   r   -
 /nodes/alpha        l   l   l   l   -
 /nodes/alpha/ctl    rw  r   r   r   -
+/nodes/alpha/call   rw  r   r   r   -
 /nodes/alpha/events rw  rw  rw  rw  -
 /nodes/alpha/leaks  r   0   0   0   -
 /nodes/alpha/work   rw  0   0   0   -

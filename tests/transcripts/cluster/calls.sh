@@ -27,7 +27,7 @@ failed EIO ...mounted...
 500
 
 # A guest's own tree. Its fork wakes in the read, and its child is gone when the deletion is done.
-$ own() { guest web "cd /n/blixard; { echo $2 >&0; cat; } <>$1/call | tail -n 1"; }
+$ own() { guest web "cd /n/blixard; { echo $2 >&0 || true; cat; } <>$1/call | tail -n 1"; }
 $ guest web "setsid sh -c '{ echo snapshot name=here memory=yes >&0; cat; } <>/n/blixard/self/call >/reply' >/dev/null 2>&1 &"
 $ eventually guest web 'grep -x done /reply'; own self 'fork snapshot=here name=web-1'; cat sync >/dev/null; eventually guest web-1 'grep -x done /reply'
 done
@@ -37,7 +37,7 @@ failed EACCES ...
 
 # A sleeper takes a new spec without waking, resumes as it was, and shuts down.
 $ image two "$files; echo 2 >version" "$config"; blixard set web idle=10s; eventually has vms/web state asleep
-$ blixard export web | sed 's/env=A=1/env=A=2/; s/image=one/image=two/; s/160M/192M/' | blixard apply - >/dev/null 2>&1; cat vms/web/state; value vms/web next-start
+$ blixard export web | sed 's/A=1/A=2/; s/image=one/image=two/; s/160M/192M/' | blixard apply - >/dev/null 2>&1; cat vms/web/state; value vms/web next-start
 asleep
 image=two memory=192M env=...
 $ guest web 'echo $A $(cat /version)'; call web restart; guest web 'echo $A $(cat /version); echo kept >/data/late'
