@@ -166,7 +166,9 @@ fn a_sleeper_shuts_down_at_any_step_of_its_sleep() {
             node_report(&mut cluster, 1, VmReport::Idle).unwrap();
             (0..steps).for_each(|_| step(&mut cluster));
             let id = call(&mut cluster, SHUT_DOWN);
-            later.into_iter().for_each(|verb| drop(cluster.verb(1, verb).unwrap()));
+            for verb in later {
+                cluster.verb(1, verb).unwrap();
+            }
             settle(&mut cluster);
             assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).state_name()), ("done", expected), "{steps}");
         }

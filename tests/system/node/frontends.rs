@@ -303,7 +303,7 @@ fn every_file_follows_its_format() {
             }
             "err" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
-            "ctl" | "new" | "save" | "restore" | "dial" | "apply" | "select" => {
+            "ctl" | "call" | "new" | "save" | "restore" | "dial" | "apply" | "select" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
             }
             "wait" if path.starts_with("storage") => assert_eq!(text, "healthy\n"),
