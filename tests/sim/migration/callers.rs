@@ -28,15 +28,17 @@ impl CallOracle {
         for vm in after.vms.changed_since(&before.vms).filter_map(|(_, new)| new) {
             self.versions.insert((vm.id, after.seq()), vm.clone());
         }
-        if let [Command::Vm { conditions, .. }, Command::Call] = &accepted.commands[..] {
-            self.commits.entry(conditions.key.clone().unwrap()).or_insert(after.seq());
+        if let [Command::Vm { conditions, .. }, Command::Call] = &accepted.commands[..]
+            && let Some(key) = &conditions.key
+        {
+            self.commits.entry(key.clone()).or_insert(after.seq());
         }
     }
 
     fn has_shown(&self, vm: VmId, key: &str, effect: &Effect) -> bool {
         let commit = self.commits[key];
         let latest = |seq| self.versions.range((vm, 0)..=(vm, seq)).next_back().map(|(_, version)| version);
-        let before = latest(commit - 1).or(latest(commit)).unwrap();
+        let Some(before) = latest(commit - 1).or(latest(commit)) else { return false };
         let later = self.versions.range((vm, commit)..=(vm, u64::MAX)).map(|(_, version)| version);
         latest(commit).into_iter().chain(later).any(|version| effect(before, version))
     }
@@ -70,14 +72,16 @@ async fn call(world: &World, tree: &Client, state: &State, vm: &Vm) {
     let Ok(Ok(reply)) = tokio::time::timeout(Duration::from_secs(20), tree.request(&path, &line)).await else { return };
     world.trace(format_args!("{path} {line}: {reply:?}"));
     let subject = match reply.lines().next().and_then(Line::parse) {
-        Some(Line::Created(path)) if verb.starts_with("fork") => VmId(path["vms/".len()..].parse().unwrap()),
+        Some(Line::Created(path)) if verb.starts_with("fork") => {
+            VmId(path["vms/".len()..].parse().unwrap_or_else(|_| panic!("a fork has created {path}")))
+        }
         _ => vm.id,
     };
     let mut reference = world.reference();
     let is_gone = reference.state.vms.get(subject).is_none();
     let ends_it = ["delete", "stop", "kill"].iter().any(|ending| verb.starts_with(ending));
     let has_effect = is_gone && ends_it || reference.calls.has_shown(subject, &key, &effect);
-    let outcome = Outcome::of_reply(&reply).unwrap();
+    let Some(outcome) = Outcome::of_reply(&reply) else { panic!("{reply:?} has no outcome") };
     let is_right = match outcome {
         Outcome::Done => has_effect,
         // No other caller takes a snapshot of this name.
