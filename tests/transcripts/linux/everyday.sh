@@ -9,6 +9,7 @@ role admin
 ...
 $ ls vms/$id | cat
 awake
+call
 console
 ctl
 denied
