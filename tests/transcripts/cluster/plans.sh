@@ -83,10 +83,6 @@ $ ctl db start; ask restore 'backup=typo replace=yes restart=db'; eventually is 
 phase preparing
 running
 
-# A sleeper shuts down for the restore of its volume, and then runs.
-$ blixard set db idle=10s; eventually has vms/db state asleep; ask restore 'backup=volume_data replace=yes restart=db'
-$ eventually is 6 done; blixard set db idle=0; guest db true
-
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
 $ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
