@@ -87,9 +87,9 @@ fn explain(vm: &str, status: &view::Vm, source: &str, error: Error) -> Failure {
             format!("VM {vm} lacks a volume: {error}; 'blixard migrate {vm} {source}' moves it back")
         }
         Error::Failed { .. } if !has_left && status.state == VmState::Running => {
-            format!("VM {vm} was not migrated and stays on {source}: {error}")
+            format!("{error}; the VM stays on {source}")
         }
-        Error::Failed { .. } => format!("VM {vm} was not migrated and is in state '{}': {error}", status.state),
+        Error::Failed { .. } => format!("{error}; the VM is in state '{}'", status.state),
         other => return other.into(),
     })
 }

@@ -82,6 +82,6 @@ fn a_slow_migration_shows_and_is_cancelled(alpha: &Node) {
     assert_eq!(alpha.value("nodes/alpha/status", "migrating-out").unwrap(), "vms/1");
     assert_eq!(alpha.value("nodes/beta/status", "migrating-in").unwrap(), "vms/1");
     alpha.blixard(&["migrate", "web", "--cancel"]);
-    assert_fails(slow.wait_with_output().unwrap(), "stays on alpha: it was cancelled");
+    assert_fails(slow.wait_with_output().unwrap(), "it was cancelled; the VM stays on alpha");
     assert_eq!(alpha.blixard(&["migrate", "web", "alpha"]), "alpha\n");
 }
