@@ -11,6 +11,8 @@ pub struct Mount {
     pub id: u64,
     /// The major and minor device number, which identify the superblock.
     pub device: (u32, u32),
+    /// The directory of the file system that is mounted; `/`, except for a bind mount.
+    pub root: PathBuf,
     pub point: PathBuf,
     pub fs_type: String,
     pub source: String,
@@ -43,13 +45,14 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ');
     let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
     let (major, minor) = std::str::from_utf8(fields.nth(1)?).ok()?.split_once(':')?;
-    let point = OsString::from_vec(unescape(fields.nth(1)?)).into();
+    let root = OsString::from_vec(unescape(fields.next()?)).into();
+    let point = OsString::from_vec(unescape(fields.next()?)).into();
     // The number of optional fields before the separator varies.
     let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
     let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
     let source = String::from_utf8_lossy(&unescape(fields.next()?)).into_owned();
     let is_writable = fields.next()?.starts_with(b"rw");
-    Some(Mount { id, device: (major.parse().ok()?, minor.parse().ok()?), point, fs_type, source, is_writable })
+    Some(Mount { id, device: (major.parse().ok()?, minor.parse().ok()?), root, point, fs_type, source, is_writable })
 }
 
 /// Decodes octal escapes, such as `\040` for a space.
@@ -85,6 +88,7 @@ mod tests {
         let expected = Mount {
             id: 31,
             device: (254, 2),
+            root: "/sub".into(),
             point: OsString::from_vec(b"/with space\\\xff".to_vec()).into(),
             fs_type: "ext4".to_owned(),
             source: "/a b".to_owned(),

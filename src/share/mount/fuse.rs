@@ -106,6 +106,11 @@ impl Filesystem for Frontend {
                 Err(error) => reply.error(error.into()),
             };
         }
+        if size == Some(0)
+            && let Err(errno) = self.names.check_may_empty(caller, id.0)
+        {
+            return reply.error(errno);
+        }
         let set = self.files.target(id.0, handle.map(|handle| handle.0)).and_then(|target| {
             self.files.link.call(Request::Set {
                 target,

@@ -16,6 +16,7 @@ mod replay;
 mod replica;
 mod replies;
 mod seal;
+mod self_copy;
 mod staging;
 mod system_call;
 
@@ -48,6 +49,7 @@ use pins::Pins;
 use replay::Replay;
 use replica::Invalidation;
 use replies::Replies;
+use self_copy::SelfCopyGuard;
 use staging::Staging;
 
 static THREAD: TaskKind = TaskKind::new("share");
@@ -96,7 +98,11 @@ impl Share {
         ))?;
         let source = self.spec.extras.origin.as_deref().unwrap_or("blixard");
         rustix::mount::mount(source, &path, FS_TYPE, MOUNT_FLAGS, options.as_c_str())?;
-        let files = self.start_file_system(device, owner, local.clone())?;
+        let mut self_copy = None;
+        if !self.spec.is_private && self.spec.extras.origin.is_some() {
+            self_copy = Some(SelfCopyGuard::new(proc.clone(), &path)?);
+        }
+        let files = self.start_file_system(device, owner, local.clone(), self_copy)?;
         self.own_mount.attach(&path)?;
         if self.spec.is_read_only {
             rustix::mount::mount_remount(&path, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
@@ -143,6 +149,7 @@ impl Share {
         device: File,
         owner: (u32, u32),
         local: Vec<Arc<LocalDirectory>>,
+        self_copy: Option<SelfCopyGuard>,
     ) -> io::Result<Arc<Files>> {
         let own_mount = self.own_mount.clone();
         let (files, hold_slow_readers) = Files::new(self.link.clone());
@@ -160,6 +167,7 @@ impl Share {
             staging: staging.clone(),
             pins,
             local,
+            self_copy,
             listings: Mutex::default(),
         };
         let kernel = Arc::new(OnceLock::new());

@@ -12,6 +12,7 @@ use super::local::LocalDirectory;
 use super::own_mount::OwnMount;
 use super::pins::Pins;
 use super::replies::{Body, Entry, Replies};
+use super::self_copy::SelfCopyGuard;
 use super::staging::{Before, Staging};
 use crate::protocol::{FileId, Handle, NewFile, Place, Request, Version};
 
@@ -22,6 +23,8 @@ pub(super) struct Names {
     pub(super) staging: Arc<Staging>,
     pub(super) pins: Pins,
     pub(super) local: Vec<Arc<LocalDirectory>>,
+    /// None for a command's share, which covers any second path to its files.
+    pub(super) self_copy: Option<SelfCopyGuard>,
     /// The names that each open directory had at its first read. Offsets refer to them.
     pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
 }
@@ -95,7 +98,23 @@ impl Names {
             self.files.inode(self.existing(place)?)?.generation = generation;
             return Ok(());
         }
+        self.check_not_source(caller, place)?;
         self.files.unlink(place, Request::Remove { place: place.clone(), is_directory })
+    }
+
+    pub(super) fn check_may_empty(&self, caller: &Caller, id: FileId) -> Result<(), Errno> {
+        let places = self.files.inode(id)?.names.clone();
+        places.iter().try_for_each(|place| self.check_not_source(caller, place))
+    }
+
+    fn check_not_source(&self, caller: &Caller, place: &Place) -> Result<(), Errno> {
+        let Some(guard) = &self.self_copy else { return Ok(()) };
+        let Some(path) = self.files.link.state().replica.path(place) else { return Ok(()) };
+        // A caller outside this pid namespace has no entry in /proc.
+        if guard.is_source_of(caller.pid(), &path).unwrap_or(false) {
+            return Err(Errno::EBUSY);
+        }
+        Ok(())
     }
 
     pub(super) fn rename(&self, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {

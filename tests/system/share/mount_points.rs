@@ -52,6 +52,28 @@ fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
 }
 
 #[test]
+fn no_program_puts_a_file_onto_itself_through_a_second_share() {
+    let setup = Setup::new();
+    let shares = ["a", "b"].map(|name| setup.mount(name));
+    let top = shares[0].guest.parent().unwrap();
+    shell(top, "mkdir host/d; echo kept >host/d/f; ln -s a/d link");
+    shares.iter().for_each(Mounted::await_changes);
+    for command in [
+        "cp a/d/f b/d",
+        "cp -rf b/d a",
+        "cp -r --remove-destination a/. b",
+        "mv b/d/f a/d",
+        "mv link/f b/d",
+        "cd a/d; install ../d/f ../../b/d",
+        "python3 -c 'import shutil; shutil.move(\"a/d/f\", \"b/d/f\")'",
+    ] {
+        assert_eq!(shell(top, &format!("({command}) 2>&1 | grep -o busy; cat host/d/f")), "busy kept", "{command}");
+    }
+    assert_eq!(shell(top, "echo old | tee b/g >b/h; cp a/d/f b/g; mv a/d/f b/h; cat host/g host/h"), "kept kept");
+    assert_eq!(shell(top, "rm -rf b/g b/h a/g; ls host"), "d");
+}
+
+#[test]
 fn the_guest_can_end_a_share() {
     let mut share = Mounted::new();
     shell(&share.host, "echo x >../guest/file; umount ../guest");
