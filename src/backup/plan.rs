@@ -94,7 +94,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::Originals => list_originals(&visible_backups(client, job, &Store::open(dir)).await?),
         Action::Save { vm, last_run_ms } => save_between_runs(client, job, &vm.to_string(), *last_run_ms).await,
-        Action::CheckOrigin { backup, vm } => {
+        Action::CheckRestorable { backup, vm } => {
             let store = Store::open(dir);
             let catalog = visible_backups(client, job, &store).await?;
             check_origin(&catalog, backup, &client.vm(vm.0).view().await?)?;

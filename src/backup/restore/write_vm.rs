@@ -133,6 +133,9 @@ impl Restore<'_> {
             )));
         }
         self.verify()?;
+        if self.client.vm(id).view().await?.state == view::VmState::Asleep {
+            note(format!("warning: VM {id} is asleep; after the restore it stays stopped until you start it"));
+        }
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let filling = interruptible(self.client, &mut signals, async {
             if !operation.keeps_disk {

@@ -34,8 +34,8 @@ pub enum Action {
         /// When the last successful run ended, or 0.
         last_run_ms: u64,
     },
-    /// Fails unless the backup is of this VM or of one of its volumes.
-    CheckOrigin {
+    /// Fails unless the backup is intact, and of this VM or of one of its volumes.
+    CheckRestorable {
         backup: String,
         vm: VmId,
     },

@@ -3,6 +3,7 @@
 use super::{Purpose, Runner};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine_agent::until;
+use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::{ActualState, Command, Conditions, Principal, Vm, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
 use blixard_text::Refusal;
@@ -79,7 +80,7 @@ impl Runner {
         let BackgroundRequest { id, plan, user, action, restart, .. } = request;
         // A mistake in the request or a damaged backup must not stop the VM.
         if let (Some(vm), Action::Restore { backup, .. }) = (restart, &action) {
-            let check = Action::CheckOrigin { backup: backup.clone(), vm };
+            let check = Action::CheckRestorable { backup: backup.clone(), vm };
             self.work(&plan, &user, check, Purpose::Client).await.map_err(RequestError::Process)?;
         }
         let work = self.work(&plan, &user, action, Purpose::Background(id));
@@ -97,13 +98,13 @@ impl Runner {
 
     async fn stop_vm(&self, user: &str, vm: VmId, limit: Duration) -> Result<(), Refusal> {
         // A plain stop would only suspend a sleeper, whose guest has yet to flush its volumes.
-        let verb = if self.holds(vm, is_sleeper) {
+        let verb = if self.engine.state().rules() >= RULES_CALLS {
             VmVerb::ShutDown { grace_ms: None }
         } else {
             VmVerb::Stop { grace_ms: None }
         };
         self.submit(user, vm, verb).await?;
-        let stopped = until(&self.engine, || !self.holds(vm, |vm| vm.is_active() || is_sleeper(vm)));
+        let stopped = until(&self.engine, || !self.holds(vm, uses_disks));
         tokio::time::timeout(limit, stopped).await.map_err(|_| Refusal::timed_out("timed out waiting for its node"))
     }
 
@@ -118,10 +119,11 @@ impl Runner {
     }
 }
 
-fn is_sleeper(vm: &Vm) -> bool {
-    vm.is_falling_asleep() || vm.is_asleep() || vm.is_waking()
+/// The snapshot of a sleep may still be merging when the guest has shut down.
+fn uses_disks(vm: &Vm) -> bool {
+    vm.is_active() || vm.is_in_sleep() || !vm.operations.is_empty()
 }
 
 fn is_in_service(vm: &Vm) -> bool {
-    vm.actual == ActualState::Running || is_sleeper(vm)
+    vm.actual == ActualState::Running || vm.is_in_sleep()
 }

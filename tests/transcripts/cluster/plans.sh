@@ -78,10 +78,23 @@ $ lab kill beta; exec 7<&-; lab start beta; eventually is 4 failed; eventually h
 error it was cancelled
 error its node was restarted...
 
-# A mistake in the request does not stop the VM.
+# A mistake in the request does not stop the VM, and neither does a damaged backup.
 $ ctl db start; ask restore 'backup=typo replace=yes restart=db'; eventually is 5 failed; request 5 | grep ^phase; value vms/db state
 phase preparing
 running
+$ file=$dir/chunks/${chunk::2}/$chunk; cp $file $SCRATCH/chunk; echo damage >$file; ask restore 'backup=db replace=yes restart=db'
+$ eventually is 6 failed; request 6 | grep ^error; value vms/db state; cp $SCRATCH/chunk $file
+error ...damaged...
+running
+
+# A sleeper shuts down for the restore of its volume, and then runs. A second restore is refused meanwhile.
+$ blixard set db idle=10s; eventually has vms/db state asleep; exec 7<$dir/chunks; flock 7
+$ ask restore 'backup=volume_data replace=yes restart=db'; fails ask restore 'backup=db replace=yes restart=db'; exec 7<&-
+blixard: ...another request is restoring this VM...
+$ eventually is 7 '\(done\|failed\)'; request 7 | tail -2
+state done
+result data
+$ blixard set db idle=0; guest db true
 
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly

@@ -43,7 +43,7 @@ impl Vm {
     }
 
     /// True from the beginning of a sleep until its guest answers again.
-    pub(crate) fn is_in_sleep(&self) -> bool {
+    pub fn is_in_sleep(&self) -> bool {
         self.is_falling_asleep() || self.is_asleep() || self.is_waking()
     }
 
