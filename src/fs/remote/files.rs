@@ -215,19 +215,24 @@ impl RemoteFile {
             Some(SnapshotCall::WrittenOn(session)) => {
                 let file = self.current().file.clone();
                 match file.read_stream(0, count, None).await.map_err(RemoteError::Client) {
-                    Err(error) if error.is_connection_loss() && self.is_in_another_start(&session).await => {}
+                    Err(error) if error.is_connection_loss() => self.reply_after_loss(&session).await?,
                     Ok(data) if !data.is_empty() => return Ok(data),
                     end => {
                         *self.snapshot_call.lock() = None;
                         return end.map_err(|error| error.into_refusal(RequestEffect::ReadOnly));
                     }
                 }
-                Bytes::from_static(b"done\n")
             }
         };
         let part = reply.split_to(reply.len().min(count as usize));
         *self.snapshot_call.lock() = Some(SnapshotCall::Woken(reply));
         Ok(part)
+    }
+
+    /// A fork exists only if the snapshot has succeeded. The same VM may have been suspended after its failure.
+    async fn reply_after_loss(&self, lost: &RemoteSession) -> Result<Bytes, Refusal> {
+        let is_fork = self.shared.link.next_session(lost).await?.origin.vm() != lost.origin.vm();
+        Ok(if is_fork { "done\n" } else { "unknown the connection to the host was interrupted\n" }.into())
     }
 
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
@@ -284,10 +289,9 @@ impl RemoteFile {
 
     /// The guest may be frozen before it has the reply to its verb. If it then wakes in another start, the verb worked.
     async fn woke_from_snapshot(&self, lost: &RemoteSession, verb: &[u8]) -> bool {
-        self.is_guests(lost, &["ctl", "call"]) && verb.starts_with(b"snapshot ") && self.is_in_another_start(lost).await
-    }
-
-    async fn is_in_another_start(&self, lost: &RemoteSession) -> bool {
+        if !self.is_guests(lost, &["ctl", "call"]) || !verb.starts_with(b"snapshot ") {
+            return false;
+        }
         self.shared.link.next_session(lost).await.is_ok_and(|next| next.origin != lost.origin)
     }
 

@@ -34,6 +34,14 @@ pub(super) enum Origin {
     },
 }
 
+impl Origin {
+    /// The number of the guest's VM. A host names a start `VM.GENERATION`.
+    pub(super) fn vm(&self) -> Option<&str> {
+        let Origin::Host { run } = self else { return None };
+        run.split('.').next()
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
