@@ -65,7 +65,7 @@ mod volumes;
 
 use blixard_engine_volumes::Locks;
 use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
-pub use condition::is_write_blocked;
+pub use condition::{growth_problem, is_write_blocked};
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;

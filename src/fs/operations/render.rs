@@ -5,8 +5,9 @@ use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
 use crate::core::views::{build, cell, keyword, owned};
 use blixard_api::view;
+use blixard_engine_agent::growth_problem;
 use blixard_engine_state::operation::OperationRecord;
-use blixard_engine_state::{OperationId, State};
+use blixard_engine_state::{OperationId, State, Work};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, time::rfc3339, yes_no};
 
@@ -27,8 +28,10 @@ fn running<'s>(state: &'s State, record: &OperationRecord) -> Option<Progress<'s
             problem: volume.error.as_deref(),
         });
     }
-    let operation = state.vms.get(record.vm)?.operations.numbered(record.id)?;
-    Some(Progress { is_irreversible: operation.is_irreversible, problem: operation.problem.as_deref() })
+    let vm = state.vms.get(record.vm)?;
+    let operation = vm.operations.numbered(record.id)?;
+    let problem = if operation.work == Work::GrowDisk { growth_problem(vm) } else { operation.problem.as_deref() };
+    Some(Progress { is_irreversible: operation.is_irreversible, problem })
 }
 
 fn volume_name(record: &OperationRecord) -> Option<&str> {
