@@ -24,6 +24,7 @@ pub mod ssh_key;
 pub mod time;
 pub mod typography;
 pub mod userdata;
+pub mod why;
 pub mod yes_no;
 
 pub use attrs::{Attr, AttrLine};

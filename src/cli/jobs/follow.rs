@@ -172,7 +172,7 @@ async fn await_events<T>(
 /// The message for the contents of a `why` file, which has a line per node. Empty if nothing holds the job back.
 fn describe_wait(job: &str, why: &str) -> String {
     const LINES_MAX: usize = 5;
-    let mut reasons = why.lines().filter(|line| !line.ends_with(" is eligible"));
+    let mut reasons = blixard_text::why::reasons(why);
     let line = |reason: &str| format!("blixard: job {job} has not started: {reason}\n");
     let text: String = reasons.by_ref().take(LINES_MAX).map(line).collect();
     match reasons.count() {

@@ -253,7 +253,7 @@ impl State {
     pub fn explain_job(&self, job: &Job) -> String {
         let describe = |node: &Node| match job_filter_reason(self, node, &job.spec) {
             Some(filter_reason) => format!("{}\n", filter_reason.describe(&node.name)),
-            None => format!("{} is eligible\n", node.name),
+            None => blixard_text::why::eligible_line(&node.name),
         };
         let queue =
             queue_limit_reason(self, job).or_else(|| queue_rate_reason(self, job)).map(|reason| format!("{reason}\n"));
