@@ -63,12 +63,18 @@ impl SelfCopyGuard {
 
     /// The arguments of a copying program, as absolute paths.
     fn operands(&self, thread: u32, shares: &[Mount]) -> io::Result<Vec<PathBuf>> {
-        if !COPYING_PROGRAMS.contains(&read(&self.proc, &format!("{thread}/comm"))?.trim_ascii_end()) {
+        let name = read(&self.proc, &format!("{thread}/comm"))?;
+        let program = name.trim_ascii_end();
+        if !COPYING_PROGRAMS.contains(&program) {
             return Ok(Vec::new());
         }
         let directory = read_link(&self.proc, format!("{thread}/cwd"))?;
         let command_line = read(&self.proc, &format!("{thread}/cmdline"))?;
-        let arguments = command_line.split(|byte| *byte == 0).skip(1).filter(|word| !word.is_empty());
+        let mut arguments = command_line.split(|byte| *byte == 0).filter(|word| !word.is_empty());
+        if arguments.next().is_some_and(|first| !first.ends_with(program)) && program == b"mv" {
+            // busybox's shell runs it without an exec, which hides its arguments. Its source may be in any share.
+            return Ok(shares.iter().map(|share| share.point.clone()).collect());
+        }
         Ok(arguments.map(|word| resolve(&directory.join(OsStr::from_bytes(word)), shares, 0)).collect())
     }
 }

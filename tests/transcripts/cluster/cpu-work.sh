@@ -87,7 +87,7 @@ logo
 # Neither can any program through two shares.
 $ blixard share site dev:/www -u 33 >$SCRATCH/inner & share=$!; blixard share . dev:/app >$SCRATCH/outer & first=$!; eventually grep ready $SCRATCH/inner; eventually grep ready $SCRATCH/outer
 $ for line in 'cp /app/site/index /www' 'mv /www/index /app/site'; do fails blixard exec dev -- sh -c "$line"; done; cat site/index; kill $share $first; wait $share $first
-cp: ...
+cp: ...busy
 mv: ...busy
 page
 $ blixard --at 10.98.0.1 --identity <(cat $SCRATCH/ann.pem) cpu -n dev -- cat site/index
