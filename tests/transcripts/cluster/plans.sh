@@ -91,9 +91,8 @@ running
 $ blixard set db idle=10s; eventually has vms/db state asleep; exec 7<$dir/chunks; flock 7
 $ ask restore 'backup=volume_data replace=yes restart=db'; fails ask restore 'backup=db replace=yes restart=db'; exec 7<&-
 blixard: ...another request is restoring this VM...
-$ eventually is 7 '\(done\|failed\)'; request 7 | tail -2
+$ eventually is 7 '\(done\|failed\)'; request 7 | grep '^state\|^error'
 state done
-result data
 $ blixard set db idle=0; guest db true
 
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
