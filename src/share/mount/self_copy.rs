@@ -4,7 +4,7 @@
 //! destination before they read the source. Two `share`s have their own users, options and lifetimes, so one cannot
 //! cover the other as in [`super::aliases`]. The share of the destination refuses that first step instead.
 //!
-//! Nothing here may look up a name in a share: the caller holds the lock of a directory while it waits for the answer.
+//! Nothing here may look up a name in this share: the caller holds a directory's lock while it waits for the answer.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -75,12 +75,13 @@ impl SelfCopyGuard {
             // busybox's shell runs it without an exec, which hides its arguments. Its source may be in any share.
             return Ok(shares.iter().map(|share| share.point.clone()).collect());
         }
-        Ok(arguments.map(|word| resolve(&directory.join(OsStr::from_bytes(word)), shares, 0)).collect())
+        let own = Vec::from_iter(shares.iter().filter(|share| share.device == self.own.device));
+        Ok(arguments.map(|word| resolve(&directory.join(OsStr::from_bytes(word)), &own, 0)).collect())
     }
 }
 
-/// Follows `..`, and the symbolic links outside the shares.
-fn resolve(path: &Path, shares: &[Mount], depth: usize) -> PathBuf {
+/// Follows `..`, and the symbolic links outside the mounts of this share.
+fn resolve(path: &Path, own: &[&Mount], depth: usize) -> PathBuf {
     let mut resolved = PathBuf::new();
     for component in path.components() {
         if component == Component::ParentDir {
@@ -88,12 +89,12 @@ fn resolve(path: &Path, shares: &[Mount], depth: usize) -> PathBuf {
             continue;
         }
         resolved.push(component);
-        if depth == LINK_DEPTH_MAX || shares.iter().any(|share| resolved.starts_with(&share.point)) {
+        if depth == LINK_DEPTH_MAX || own.iter().any(|mount| resolved.starts_with(&mount.point)) {
             continue;
         }
         if let Ok(target) = resolved.read_link() {
             resolved.pop();
-            resolved = resolve(&resolved.join(target), shares, depth + 1);
+            resolved = resolve(&resolved.join(target), own, depth + 1);
         }
     }
     resolved

@@ -56,12 +56,12 @@ fn no_program_puts_a_file_onto_itself_through_a_second_share() {
     let setup = Setup::new();
     let shares = ["a", "b"].map(|name| setup.mount(name));
     let top = shares[0].guest.parent().unwrap();
-    shell(top, "mkdir host/d; echo kept >host/d/f; ln -s a/d link");
+    shell(top, "mkdir host/d; echo kept >host/d/f; ln -s d host/current; ln -s a/current link");
     shares.iter().for_each(Mounted::await_changes);
     for command in [
         "cp a/d/f b/d",
         "cp -rf b/d a",
-        "cp -r --remove-destination a/. b",
+        "cp -r --remove-destination a/d/. b/d",
         "mv b/d/f a/d",
         "mv link/f b/d",
         "cd a/d; install ../d/f ../../b/d",
@@ -70,7 +70,7 @@ fn no_program_puts_a_file_onto_itself_through_a_second_share() {
         assert_eq!(shell(top, &format!("({command}) 2>&1 | grep -o busy; cat host/d/f")), "busy kept", "{command}");
     }
     assert_eq!(shell(top, "echo old | tee b/g >b/h; cp a/d/f b/g; mv a/d/f b/h; cat host/g host/h"), "kept kept");
-    assert_eq!(shell(top, "rm -rf b/g b/h a/g; ls host"), "d");
+    assert_eq!(shell(top, "rm -rf b/g b/h a/g; ls host"), "current d");
 }
 
 #[test]
