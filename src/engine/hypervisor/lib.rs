@@ -196,7 +196,7 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// ran.
     fn console_log(&self, run_dir: &std::path::Path) -> std::io::Result<Vec<u8>>;
 
-    /// Stores the earlier output of a guest that has migrated here. [`Hypervisor::console_log`] then starts with it.
+    /// Stores output from an earlier start or another node. [`Hypervisor::console_log`] then starts with it.
     fn prepend_console_log(&self, _run_dir: &std::path::Path, _text: &[u8]) -> std::io::Result<()> {
         Ok(())
     }

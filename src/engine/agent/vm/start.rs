@@ -195,9 +195,14 @@ async fn create_run_dir(
     guard.track(Resource::Directory(machine.run_dir.clone())).await;
     let vm = machine.vm;
     let run_dir = machine.run_dir.clone();
+    let hypervisor = shared.hypervisor.clone();
     let create = move |records: &VmRecords| {
-        // Keep only the previous generation's directory: its console log may explain the restart.
         let (same, earlier): (Vec<_>, Vec<_>) = records.run_dirs(vm).into_iter().partition(|dir| *dir == run_dir);
+        // Only the previous generation keeps its directory. The cause of a crash loop is in an older log.
+        if let [.., older, previous] = earlier.as_slice() {
+            let _disk_is_full =
+                hypervisor.console_log(older).and_then(|log| hypervisor.prepend_console_log(previous, &log));
+        }
         for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
             std::fs::remove_dir_all(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
         }

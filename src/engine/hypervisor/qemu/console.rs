@@ -13,7 +13,7 @@ use blixard_util::task::{LinkedTask, TaskKind};
 use bytes::Bytes;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt, lchown};
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncWriteExt, Interest};
@@ -157,10 +157,22 @@ pub(super) fn read_history(log: &Path) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
+pub(super) fn prepend_history(log: &Path, text: &[u8]) -> io::Result<()> {
+    let whole = [text, &read_history(log)?].concat();
+    // QEMU may have left a link there, which a new file does not follow.
+    let _was_missing = std::fs::remove_file(log);
+    File::create_new(log)?.write_all(last_lines(&whole))
+}
+
+/// The lines that fit into [`CONSOLE_LOG_BYTES_MAX`].
+pub(super) fn last_lines(text: &[u8]) -> &[u8] {
+    let (older, last) = text.split_at(text.len().saturating_sub(CONSOLE_LOG_BYTES_MAX as usize));
+    if older.is_empty() { last } else { last.splitn(2, |byte| *byte == b'\n').last().unwrap_or_default() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
     use std::os::unix::fs::MetadataExt;
 
     #[tokio::test]

@@ -58,7 +58,6 @@ use blixard_util::blocking;
 use host_watch::Fingerprint;
 use parking_lot::{Mutex, MutexGuard};
 use processes::{find_unrecorded, record_of, vm_processes_below};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -198,11 +197,11 @@ impl Hypervisor for Qemu {
 
     fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
         let read = |name| console::read_history(&run_dir.join(name));
-        Ok([read(files::EARLIER_CONSOLE_LOG)?, read(files::CONSOLE_LOG)?].concat())
+        Ok(console::last_lines(&[read(files::EARLIER_CONSOLE_LOG)?, read(files::CONSOLE_LOG)?].concat()).to_vec())
     }
 
     fn prepend_console_log(&self, run_dir: &Path, text: &[u8]) -> std::io::Result<()> {
-        std::fs::File::create_new(run_dir.join(files::EARLIER_CONSOLE_LOG))?.write_all(text)
+        console::prepend_history(&run_dir.join(files::EARLIER_CONSOLE_LOG), text)
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
