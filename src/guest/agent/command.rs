@@ -3,6 +3,7 @@
 use super::account::{self, Account};
 use super::container;
 use super::offload::PipeEnd;
+use super::oom;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
 use super::session::Session;
 use crate::connection;
@@ -338,7 +339,7 @@ async fn watch_exit(
     exit_sender: watch::Sender<Option<GuestExit>>,
     dir: String,
 ) {
-    let oom_kills_before = oom_kill_count();
+    let oom_kills_before = oom::kill_count();
     let reaped = reap(child).await;
     let usage = reaped.as_ref().ok().map(|ResUse { rusage, .. }| GuestUsage {
         cpu_ms: u64::try_from((rusage.utime + rusage.stime).as_millis()).unwrap_or(u64::MAX),
@@ -351,7 +352,7 @@ async fn watch_exit(
     let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     exit_sender.send_replace(Some(GuestExit {
         reason,
-        out_of_memory: oom_kill_count() > oom_kills_before,
+        out_of_memory: oom::kill_count() > oom_kills_before,
         leaves_files,
         usage,
     }));
@@ -381,10 +382,4 @@ async fn reap(mut child: Child) -> io::Result<ResUse> {
         }
         sigchld.recv().await;
     }
-}
-
-/// The number of processes killed by the OOM killer since boot, or 0 if the kernel does not report it.
-pub(super) fn oom_kill_count() -> u64 {
-    let counters = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
-    counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }

@@ -17,6 +17,7 @@ mod fuse_driver;
 mod input;
 mod leader;
 mod offload;
+mod oom;
 mod output_buffer;
 mod port;
 mod power;

@@ -3,20 +3,19 @@
 use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use blixard_guest::container::ContainerConfig;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use rustix::fs::Mode;
 use rustix::termios::{InputModes, OptionalActions, tcdrain, tcgetattr, tcsetattr};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
-use tokio::process::{Child, Command};
 
-use super::{BUSYBOX, pid1, with_context};
+use super::processes::{Process, Processes};
+use super::{pid1, with_context};
 use crate::account::{self, Account};
-use crate::command::oom_kill_count;
+use crate::oom;
 use crate::subprocess::{OWN_BINARY, say};
 
 /// Docker's numbers, which are glibc's.
@@ -26,7 +25,9 @@ const SIGRTMAX: i32 = 64;
 const OUTPUT_BYTES: usize = 64 << 10;
 
 pub(super) struct EntryPoint {
+    /// Its standard input stays open, so that an image whose command is a shell keeps running.
     child: Child,
+    processes: Processes,
     output: pipe::Receiver,
     stop_signal: i32,
 }
@@ -36,7 +37,7 @@ impl EntryPoint {
     pub(super) fn start(config: &ContainerConfig, is_pid1: bool) -> io::Result<Option<EntryPoint>> {
         let argv = config.argv(&[]);
         let Some((program, arguments)) = argv.split_first() else { return Ok(None) };
-        let mut command = Command::from(account::command(&config.user, program));
+        let mut command = account::command(&config.user, program);
         if is_pid1 {
             command = Command::new(OWN_BINARY);
             command.arg(pid1::FLAG).args(account::prefix(&config.user)).arg(program);
@@ -54,51 +55,40 @@ impl EntryPoint {
         // A service that has dropped its privileges may open /dev/stdout.
         rustix::fs::fchmod(&writer, Mode::from_raw_mode(0o622))?;
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
+        let processes = Processes::adopt()?;
         let spawned = if is_pid1 { pid1::spawn(&mut command) } else { command.spawn() };
         let child = spawned.map_err(with_context(format!("cannot run {program}")))?;
         let stop_signal = signal_number(&config.stop_signal).unwrap_or(Signal::SIGTERM as i32);
-        Ok(Some(EntryPoint { child, output, stop_signal }))
+        Ok(Some(EntryPoint { child, processes, output, stop_signal }))
     }
 
     /// Runs until it exits. After `stop` has resolved, no exit is a failure.
     pub(super) async fn run(mut self, stop: impl Future) -> io::Result<()> {
-        // It stays open, so that an image whose command is a shell keeps running.
-        let _input = self.child.stdin.take();
+        let main = Process(self.child.id());
         let status = tokio::select! {
-            status = self.wait() => status?,
+            status = show_output_during(&mut self.output, self.processes.wait_for(main)) => status,
             _ = stop => {
-                self.send_stop_signal().await;
-                return self.wait().await.map(drop);
+                show_output_during(&mut self.output, self.processes.stop(main, self.stop_signal, rustix::fs::sync)).await;
+                return Ok(());
             }
         };
         say(&format!("the entry point has ended ({status})"));
         if status.success() { Ok(()) } else { Err(io::Error::other(describe(status))) }
     }
+}
 
-    async fn wait(&mut self) -> io::Result<ExitStatus> {
-        let mut buffer = vec![0; OUTPUT_BYTES];
-        loop {
-            tokio::select! {
-                Ok(count @ 1..) = self.output.read(&mut buffer) => show(&buffer, count),
-                status = self.child.wait() => {
-                    // Its children may keep the pipe open.
-                    let count = rustix::io::read(&self.output, &mut *buffer).unwrap_or(0);
-                    show(&buffer, count);
-                    return status;
-                }
+async fn show_output_during<T>(output: &mut pipe::Receiver, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    let mut buffer = vec![0; OUTPUT_BYTES];
+    loop {
+        tokio::select! {
+            Ok(count @ 1..) = output.read(&mut buffer) => show(&buffer, count),
+            outcome = &mut work => {
+                // Its children may keep the pipe open.
+                let count = rustix::io::read(&*output, &mut *buffer).unwrap_or(0);
+                show(&buffer, count);
+                return outcome;
             }
-        }
-    }
-
-    /// If this fails, the host kills the VM at the end of its grace period.
-    async fn send_stop_signal(&self) {
-        let Some(pid) = self.child.id() else { return };
-        if let Ok(signal) = Signal::try_from(self.stop_signal) {
-            let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
-        } else {
-            // The libraries have no safe call for a real-time signal.
-            let arguments = ["kill".to_owned(), format!("-{}", self.stop_signal), pid.to_string()];
-            let _ = Command::new(BUSYBOX).args(arguments).status().await;
         }
     }
 }
@@ -121,7 +111,7 @@ pub(super) fn flush_console() {
 }
 
 fn describe(status: ExitStatus) -> String {
-    let cause = if oom_kill_count() > 0 { ", after the guest ran out of memory; raise memory=" } else { "" };
+    let cause = if oom::kill_count() > 0 { ", after the guest ran out of memory; raise memory=" } else { "" };
     match status.code() {
         Some(code) => format!("the entry point exited with {code}{cause}"),
         None => format!("the entry point was killed by signal {}{cause}", status.signal().unwrap_or_default()),

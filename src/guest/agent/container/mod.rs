@@ -4,6 +4,7 @@ mod entry_point;
 mod host;
 pub(super) mod pid1;
 mod prepare;
+mod processes;
 pub(super) mod relay;
 mod supervisor;
 mod systems;

@@ -5,11 +5,10 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::{Child, Command, ExitCode};
 
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use tokio::process::Child;
 
 use crate::subprocess::exec_failed;
 
@@ -23,7 +22,7 @@ pub(super) fn is_needed() -> bool {
     ["/package/admin/s6-overlay", "/etc/s6-overlay", "/etc/s6/init"].iter().any(|path| Path::new(path).exists())
 }
 
-pub(super) fn spawn(command: &mut tokio::process::Command) -> io::Result<Child> {
+pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
     // The agent must see the container's mounts to freeze them, but needs its own /proc.
     mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)?;
     mount_change("/proc", MountPropagationFlags::PRIVATE)?;
