@@ -274,7 +274,7 @@ impl SpawnedJob {
                 process.env("HOME", home);
             }
         }
-        process.envs(container::image().into_iter().flat_map(ContainerConfig::variables));
+        process.envs(container::config().iter().flat_map(ContainerConfig::variables));
         let number = format!("{}-{}", std::process::id(), SPAWN_COUNT.fetch_add(1, Ordering::Relaxed));
         process
             .envs(spec.env.iter().map(|(name, value)| (name, value)))

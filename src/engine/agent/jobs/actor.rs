@@ -4,7 +4,6 @@
 use super::egress::{Admission, save_denied};
 use super::feed::{Feed, FeedError};
 use super::{JobsShared, RunningGuard, environment};
-use crate::secrets::open_secrets;
 use blixard_engine_adapters::JobEgress;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
@@ -146,7 +145,7 @@ impl JobActor {
 
     async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
         let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
-        let secrets = open_secrets(self.shared.key_store.as_deref(), &job.owner, &job.spec.secrets).await;
+        let variables = environment::variables(&self.shared, job).await;
         let container = environment::await_container(&self.shared, job).await;
         // The job may have been cancelled or moved during those waits, or while the adapter was searching for it.
         let current = self.shared.engine.state().jobs.get(self.id).cloned();
@@ -159,11 +158,12 @@ impl JobActor {
             return self.report(job.attempt, refused("it was cancelled before it started".to_owned(), true)).await;
         }
         let started = async {
-            let secrets = secrets?;
+            let variables = variables?;
             let (admission, egress) = Admission::for_start(&self.shared, job).await?.unzip();
-            let attempt_spec = self.attempt_spec(job, container?, egress).await.map_err(AdapterError::Failed)?;
+            let attempt_spec =
+                self.attempt_spec(job, variables, container?, egress).await.map_err(AdapterError::Failed)?;
             let candidates = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
-            Ok((self.shared.adapters.start(&candidates, AttemptSpec { secrets, ..attempt_spec }).await?, admission))
+            Ok((self.shared.adapters.start(&candidates, attempt_spec).await?, admission))
         };
         match started.await {
             Ok((launched, _admission)) => self.supervise(&launched, job).await,
@@ -192,6 +192,7 @@ impl JobActor {
     async fn attempt_spec(
         &self,
         job: &Job,
+        variables: environment::Variables,
         container: Option<(PathBuf, ContainerConfig)>,
         egress: Option<JobEgress>,
     ) -> Result<AttemptSpec, String> {
@@ -208,7 +209,7 @@ impl JobActor {
             // The image's own bundle lacks the gateway's authorities.
             env.retain(|(name, _)| !trust::is_variable(name));
         }
-        env.extend_from_slice(&spec.env);
+        env.extend(variables.env);
         Ok(AttemptSpec {
             job: self.id.0,
             attempt: job.attempt,
@@ -216,7 +217,7 @@ impl JobActor {
             scheduled_ms: job.run_for_ms,
             argv: environment::argv(spec, config.as_ref()),
             env,
-            secrets: Vec::new(),
+            secrets: variables.secrets,
             cpus: spec.cpus,
             memory_bytes: spec.memory_bytes,
             disk_bytes: spec.disk_bytes,

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use blixard_engine_adapters::secrets::AttemptSecret;
 use blixard_engine_adapters::{AdapterError, JobBootImage};
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
@@ -13,6 +14,7 @@ use super::JobsShared;
 use crate::container::overrides;
 use crate::follow::until;
 use crate::images::ContainerNeeds;
+use crate::secrets::open_secrets;
 
 /// A script whose name is the directory, and whose arguments are the command.
 const RUN_IN_DIR: &str = r#"[ -d "$0" ] || mkdir -p "$0"; cd "$0" && exec "$@""#;
@@ -65,6 +67,32 @@ pub(super) async fn container_kernel(shared: &JobsShared, spec: &JobSpec) -> Res
         kernel.cmdline += &format!(" blixard.user={user}");
     }
     Ok(kernel)
+}
+
+/// The variables and secrets that a job adds to its image's: its own, and with `vm=` also those of that VM.
+pub(super) struct Variables {
+    pub(super) env: Vec<(String, String)>,
+    pub(super) secrets: Vec<AttemptSecret>,
+}
+
+pub(super) async fn variables(shared: &JobsShared, job: &Job) -> Result<Variables, AdapterError> {
+    let spec = &job.spec;
+    let store = shared.key_store.as_deref();
+    let mut all = Variables { env: spec.env.to_vec(), secrets: open_secrets(store, &job.owner, &spec.secrets).await? };
+    let state = shared.engine.state();
+    // A container's agent adds those that its service has.
+    let Some(vm) = spec.vm.and_then(|id| state.vms.get(id)).filter(|vm| !vm.is_container()) else { return Ok(all) };
+    // The VM may have passed to another user while the job was queued.
+    if !state.may(&job.owner, AccessTarget::Vm(vm.id), Permission::Use) {
+        return Ok(all);
+    }
+    let is_own =
+        |name: &str| spec.env.iter().any(|(own, _)| own == name) || spec.secrets.iter().any(|own| own.variable == name);
+    all.env.extend(vm.effective_spec().service.env.iter().filter(|(name, _)| !is_own(name)).cloned());
+    let mut secrets = vm.usable_secrets();
+    secrets.retain(|secret| !is_own(&secret.variable));
+    all.secrets.extend(open_secrets(store, &vm.owner, &secrets).await?);
+    Ok(all)
 }
 
 /// With `in=files`, the command first unpacks the input with the tar(1) of the job's environment, and stays there.
