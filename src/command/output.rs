@@ -36,13 +36,37 @@ pub fn print_error(text: impl Display) {
 
 /// Asks on the terminal, and fails unless the answer is yes.
 pub fn confirm(question: &str) -> Result<(), Failure> {
-    write!(io::stderr(), "{question} [y/N] ").map_err(Failure::Output)?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).map_err(Failure::Input)?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::Object("not confirmed; nothing was changed".to_owned())),
+    match ask(&format!("{question} [y/N]"))?.as_deref() {
+        Some("y" | "yes") => Ok(()),
+        _ => Err(not_confirmed()),
     }
+}
+
+/// Asks whether to take the recommended one of two ways. An unclear answer takes neither.
+pub fn offer(question: &str) -> Result<bool, Failure> {
+    match ask(&format!("{question} [Y/n]"))?.as_deref() {
+        Some("" | "y" | "yes") => Ok(true),
+        Some("n" | "no") => Ok(false),
+        _ => Err(not_confirmed()),
+    }
+}
+
+/// None at the end of the input.
+fn ask(prompt: &str) -> Result<Option<String>, Failure> {
+    write!(io::stderr(), "{prompt} ").map_err(Failure::Output)?;
+    let answer = io::stdin().lines().next().transpose().map_err(Failure::Input)?;
+    Ok(answer.map(|line| line.trim().to_lowercase()))
+}
+
+fn not_confirmed() -> Failure {
+    Failure::Object("not confirmed; nothing was changed".to_owned())
+}
+
+/// True if a user would see a question, and can answer it.
+pub fn is_interactive() -> bool {
+    // A background job would be stopped at its read.
+    let is_in_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
+    is_in_foreground && io::stderr().is_terminal()
 }
 
 pub fn warn(message: impl AsRef<str>) {

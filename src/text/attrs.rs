@@ -161,7 +161,8 @@ pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
 /// EINVAL with the column of the second.
 pub fn check_no_duplicates(attrs: &[Attr]) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
-    let mut single = attrs.iter().filter(|attr| attr.value.is_some() && !REPEATABLE.contains(&attr.key.as_str()));
+    let mut single =
+        attrs.iter().filter(|attr| attr.value.is_some() && !REPEATABLE.contains(&without_list_operator(&attr.key)));
     match single.find(|attr| !seen.insert(attr.key.as_str())) {
         Some(attr) => Err(invalid_at(attr.column, &format!("invalid line: '{}' is given twice", shown(&attr.key)))),
         None => Ok(()),
@@ -335,6 +336,11 @@ fn push_quoted(into: &mut String, text: &str) {
         rest = chars.as_str();
     }
     into.push_str(rest);
+}
+
+/// The attribute of a key, which in `ATTR+=` and `ATTR-=` ends with an operator.
+pub fn without_list_operator(key: &str) -> &str {
+    key.strip_suffix(['+', '-']).unwrap_or(key)
 }
 
 #[cfg(test)]

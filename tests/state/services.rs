@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, new_vm, node_up, spec, user, verb};
 use crate::reschedule::{expire_lease, node_report, placed_at, three_nodes};
 use crate::secrets::with_token;
+use crate::snapshots::{fail, finish, take_all};
 use blixard::engine::state::image::{ContainerInfo, ImportReport, ImportRequest};
 use blixard::engine::state::vm::ServiceStatus;
 use blixard::engine::state::{
@@ -130,6 +131,39 @@ fn a_change_of_image_is_guarded_and_keeps_the_first_image() {
     let vm = cluster.expect_vm(vm);
     assert_eq!(["a", "b", "c"].map(|name| vm.uses_image(name)), [true, true, false]);
     assert!(vm.wanted_images().all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
+}
+
+#[test]
+fn a_snapshot_has_the_image_that_wrote_its_data() {
+    let mut cluster = with_containers();
+    let vm = cluster.running_vm(with("image=a disk=8M restart=never"));
+    for report in [VmReport::GuestReady, running(&[]), VmReport::PoweredOff] {
+        cluster.report(vm, report).unwrap();
+    }
+    cluster.submit_ok(user("root"), set(vm, changes("image=b")));
+    take_all(&mut cluster, vm, &["old"]);
+    let ends: [fn(&mut Cluster, u64); 3] = [fail, finish, finish];
+    for (end, (with_image, image)) in ends.into_iter().zip([(true, "b"), (false, "b"), (true, "a")]) {
+        cluster.verb(vm, VmVerb::Revert { name: "old".into(), with_image }).unwrap();
+        assert_eq!(cluster.expect_vm(vm).spec.image, "b");
+        end(&mut cluster, vm);
+        assert_eq!(cluster.expect_vm(vm).spec.image, image);
+    }
+}
+
+#[test]
+fn a_clone_is_guarded_by_the_data_of_its_snapshot() {
+    let mut cluster = with_containers();
+    let vm = cluster.running_vm(with("image=a disk=8M"));
+    cluster.report(vm, VmReport::GuestReady).unwrap();
+    for (snapshot, with_data) in [("empty", &[][..]), ("used", &["/data"])] {
+        cluster.report(vm, running(with_data)).unwrap();
+        take_all(&mut cluster, vm, &[snapshot]);
+    }
+    let [empty, used] = ["empty", "used"]
+        .map(|name| create(&mut cluster, "root", verb(vm, VmVerb::Clone { snapshot: name.into(), name: None })));
+    cluster.submit_ok(user("root"), set(empty, changes("image=b")));
+    assert_refused(&mut cluster, set(used, changes("image=b")), "its data in /data");
 }
 
 #[test]

@@ -39,7 +39,7 @@ fn the_users_of_a_vm_run_it_but_cannot_change_it() {
     let private = [
         set(SpecChanges { users: Some(Vec::new()), ..SpecChanges::default() }),
         VmVerb::Address { pool: None, ip: None },
-        VmVerb::Revert { name: name() },
+        VmVerb::Revert { name: name(), with_image: false },
         VmVerb::RemoveSnapshot { name: name() },
         VmVerb::Clone { snapshot: name(), name: None },
         VmVerb::CloneCurrent { name: None },

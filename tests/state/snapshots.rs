@@ -24,7 +24,7 @@ fn take(name: &str) -> VmVerb {
 }
 
 fn revert(name: &str) -> VmVerb {
-    VmVerb::Revert { name: name.to_owned() }
+    VmVerb::Revert { name: name.to_owned(), with_image: false }
 }
 
 fn remove(name: &str) -> VmVerb {
@@ -40,15 +40,15 @@ fn end_job(cluster: &mut Cluster, vm: u64, outcome: DiskJobOutcome) {
     node_report(cluster, vm, VmReport::DiskJob { operation: None, job, outcome }).unwrap();
 }
 
-fn finish(cluster: &mut Cluster, vm: u64) {
+pub fn finish(cluster: &mut Cluster, vm: u64) {
     end_job(cluster, vm, DiskJobOutcome::Done { stored_bytes: MIB, was_frozen: true });
 }
 
-fn fail(cluster: &mut Cluster, vm: u64) {
+pub fn fail(cluster: &mut Cluster, vm: u64) {
     end_job(cluster, vm, DiskJobOutcome::Failed("no space".to_owned()));
 }
 
-fn take_all(cluster: &mut Cluster, vm: u64, names: &[&str]) {
+pub fn take_all(cluster: &mut Cluster, vm: u64, names: &[&str]) {
     for name in names {
         cluster.verb(vm, take(name)).unwrap();
         finish(cluster, vm);

@@ -14,6 +14,9 @@ pub struct Snapshot {
     /// The guest had frozen its file systems.
     pub frozen: bool,
     pub id: u64,
+    /// The container image that had last run on its data, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
     /// The size of the saved memory, if it has any.
     pub memory: Option<u64>,
     pub name: String,

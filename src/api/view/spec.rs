@@ -58,6 +58,11 @@ impl VmSpec {
         items(&self.0, "users").filter_map(Value::as_str).collect()
     }
 
+    /// Each `VOLUME:/PATH[:ro]` of a container.
+    pub fn mounts(&self) -> Vec<&str> {
+        items(&self.0, "mounts").filter_map(Value::as_str).collect()
+    }
+
     /// The names of the secrets that its guest gets.
     pub fn secrets(&self) -> Vec<&str> {
         items(&self.0, "secrets").filter_map(|secret| secret.get("name")?.as_str()).collect()

@@ -4,6 +4,8 @@ use crate::manifest::Manifest;
 use crate::note;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_engine_state::VmSpec;
+use blixard_engine_state::attr_table::Heir;
 use blixard_text::{attrs, name};
 use serde::de::IgnoredAny;
 
@@ -39,9 +41,7 @@ impl RestoreSpec {
         // An address belongs to its pool.
         let is_replaced = |key: &str| given.iter().any(|(given, _)| given == key || given == "pool" && key == "ip");
         let saved = attrs::parse_words(&manifest.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
-        let saved = saved.into_iter().filter(|attr| {
-            !matches!(&*attr.key, "id" | "name" | "expires" | "expire-volumes") && !is_replaced(&attr.key)
-        });
+        let saved = saved.into_iter().filter(|attr| !matches!(&*attr.key, "id" | "name") && !is_replaced(&attr.key));
         let saved = saved.map(|attr| (attr.key, attr.value.unwrap_or_default())).collect();
         given.retain(|(_, value)| !value.is_empty());
         let vm_name = new_name.or(manifest.name.as_deref());
@@ -57,17 +57,13 @@ impl RestoreSpec {
         self.saved.iter().find(|(saved, _)| saved == key).map(|(_, value)| value.clone())
     }
 
-    /// Leaves out the saved attributes that name something which this cluster lacks.
-    pub(super) async fn drop_missing_objects(&mut self, client: &Cluster) -> Result<(), Failure> {
-        // The share may have been revoked since, and the names may be other people's here.
-        if let Some(users) = self.saved("users") {
-            note(format!("users={users} is left out; give it to share the VM again"));
-            self.saved.retain(|(key, _)| key != "users");
-        }
-        // Like every copy, it is private and takes no name from its source.
-        for (key, value) in self.saved.extract_if(.., |(key, value)| key == "host" || key == "public" && value == "yes")
-        {
-            note(format!("{key}={value} is left out; give it to have it again"));
+    /// Leaves out the saved attributes that no restored VM inherits, and those that name a missing object.
+    pub(super) async fn drop_unusable(&mut self, client: &Cluster) -> Result<(), Failure> {
+        for (key, value) in self.saved.extract_if(.., |(key, _)| VmSpec::ATTRIBUTES.is_dropped(key, Heir::Restore)) {
+            let was_off = matches!(&*value, "no" | "0s");
+            if !was_off {
+                note(format!("{key}={value} is left out; give it to have it again"));
+            }
         }
         for (key, directory) in OPTIONAL_OBJECTS {
             let Some(value) = self.saved(key) else { continue };

@@ -49,16 +49,33 @@ pub(super) async fn restore_vm(
     let restore = Restore { client, store, backup, manifest, spec, volumes, has_operations };
     let reserved = restore.reserve_saved_vm(arguments).await?;
     let keeps_disk = reserved.as_ref().is_some_and(|(operation, _)| operation.keeps_disk);
+    let is_new = reserved.is_none();
     let id = match reserved {
         Some((operation, id)) => restore.fill(operation, &id).await.map(|()| id)?,
         None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
         None => restore.create().await?,
     };
+    if is_new && arguments.name.is_none() {
+        note_taken_names(&client.vm(&id).view().await?, &source.manifest);
+    }
     source.report(keeps_disk);
     if source.manifest.container && !keeps_disk {
         note_other_image(&client.vm(&id).view().await?, &source.manifest);
     }
     Ok(id)
+}
+
+/// A spec file or a script that names the saved volume would use the old data.
+fn note_taken_names(vm: &view::Vm, manifest: &Manifest) {
+    for saved in manifest.volumes.iter().map(|volume| &volume.settings) {
+        if vm.volumes.iter().any(|own| own.serial == saved.serial && own.name != saved.name) {
+            note(format!(
+                "the VM does not use the existing volume '{}'; to get that name back, delete that volume if you no \
+                 longer need its data, run 'blixard delete --volumes {}', and restore again",
+                saved.name, vm.id
+            ));
+        }
+    }
 }
 
 fn note_other_image(vm: &view::Vm, manifest: &Manifest) {
@@ -175,7 +192,7 @@ impl Restore<'_> {
         // The disk was not made from this image, so the VM gets it as the saved one did.
         let is_set_later = self.manifest.image_changed && self.manifest.disk.is_some() && !lacks_image;
         let later_image = self.spec.values("image").pop().filter(|_| is_set_later);
-        self.spec.drop_missing_objects(client).await?;
+        self.spec.drop_unusable(client).await?;
         if let Some(owner) = &self.manifest.owner
             && matches!(read_if_exists(client, &format!("users/{owner}/status")).await, Ok(None))
         {

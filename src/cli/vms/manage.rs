@@ -14,7 +14,7 @@ use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::env_file;
 use blixard_command::failure::Failure;
-use blixard_command::output::{print_error, warn};
+use blixard_command::output::{confirm, is_interactive, print_error, warn};
 use blixard_command::progress::with_spinner;
 use clap::Args;
 use futures::StreamExt;
@@ -31,12 +31,15 @@ const GUEST_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 #[derive(Debug, Clone, Args)]
 pub struct Set {
-    /// Names or numbers, and then attributes
+    /// Names or numbers, and then attributes; ATTR+=ITEM and ATTR-=ITEM change a list
     #[arg(value_name = "NAME | ATTR=VALUE", required_unless_present_any = ["all", "tag"])]
     objects: Vec<String>,
     /// Replace env= with a file of NAME=VALUE lines; may be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Do not ask before mount= drops a mount
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     group: Group,
 }
@@ -73,8 +76,25 @@ impl Set {
             let limit = if sets_keys || status.state == VmState::Asleep { GUEST_TIMEOUT } else { SET_TIMEOUT };
             wait::outcome(&vm, &mut vm.call(&line).await?, Deadline::after(Some(limit))).await
         };
-        Ok(for_each(&select(client, names, &self.group).await?, set).await)
+        let vms = select(client, names, &self.group).await?;
+        if !self.yes && is_interactive() {
+            vms.iter().try_for_each(|vm| confirm_dropped_mounts(vm, &attrs))?;
+        }
+        Ok(for_each(&vms, set).await)
     }
+}
+
+/// The service would start on an empty directory.
+fn confirm_dropped_mounts(vm: &view::Vm, attrs: &[String]) -> Result<(), Failure> {
+    let given = Vec::from_iter(attrs.iter().filter_map(|word| word.strip_prefix("mount=")));
+    let mut dropped = vm.spec.mounts();
+    // A mount starts with its volume and its path.
+    dropped.retain(|old| !given.iter().any(|new| new.split(':').take(2).eq(old.split(':').take(2))));
+    if given.is_empty() || dropped.is_empty() {
+        return Ok(());
+    }
+    let dropped = blixard_text::one_line(&dropped.join(", ")).to_string();
+    confirm(&format!("mount= drops {dropped} from {}; mount+= adds to the list.\nDrop?", vm.label()))
 }
 
 impl Delete {

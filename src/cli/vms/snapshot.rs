@@ -5,7 +5,7 @@ use super::wait::{self, Deadline};
 use crate::readable::print_file;
 use blixard_client::{Call, Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_command::output::{print, print_array, warn};
+use blixard_command::output::{is_interactive, offer, print, print_array, warn};
 use blixard_command::text::{parse_name, parse_vm};
 use clap::{Args, Subcommand};
 use serde::Deserialize;
@@ -59,6 +59,9 @@ pub enum SnapshotCommand {
         /// The snapshot
         #[arg(value_parser = parse_name)]
         name: String,
+        /// Also go back to the container image that the snapshot was taken with; a terminal offers this
+        #[arg(long)]
+        with_image: bool,
     },
     /// Remove a snapshot; the disk and the other snapshots keep their contents
     #[command(visible_alias = "delete")]
@@ -98,7 +101,7 @@ pub(super) async fn run(client: &Cluster, command: &SnapshotCommand) -> Result<(
             print_file(client, &format!("vms/{vm}/snapshots/{name}/status")).await
         }
         SnapshotCommand::Show { vm, name, json: true } => print_json(client, vm, name).await,
-        SnapshotCommand::Revert { target, name } => revert(client, target, name).await,
+        SnapshotCommand::Revert { target, name, with_image } => revert(client, target, name, *with_image).await,
         SnapshotCommand::Rm { target, name } => {
             target.finish(client, &mut client.vm(&target.vm).remove_snapshot(name).await?).await
         }
@@ -121,19 +124,33 @@ async fn create(client: &Cluster, target: &Target, name: Option<&str>, memory: b
     wait::created(&mut call).await
 }
 
-async fn revert(client: &Cluster, target: &Target, name: &str) -> Result<(), Failure> {
+async fn revert(client: &Cluster, target: &Target, name: &str, with_image: bool) -> Result<(), Failure> {
     let vm = client.vm(&target.vm);
     let status = vm.view().await?;
-    if status.first_image.is_some() {
-        warn(format!("{} keeps image={}, whichever it had at the snapshot", status.label(), status.spec.image()));
-    }
-    target.finish(client, &mut vm.revert(name).await?).await?;
+    let image = if with_image || offer_image(&status, name)? { " with-image=yes" } else { "" };
+    target.finish(client, &mut vm.call(&format!("revert name={name}{image}")).await?).await?;
     let path = format!("vms/{}/snapshots/{name}/status", status.id);
     let volumes = client.read_fields::<view::SnapshotVolumes>(&path).await.unwrap_or_default().other_volumes.join(",");
     if !volumes.is_empty() {
         warn(format!("these volumes keep their data, because they were attached after the snapshot: {volumes}"));
     }
     Ok(())
+}
+
+/// True if the user wants the snapshot's image too. A script gets the node's warning.
+fn offer_image(vm: &view::Vm, snapshot: &str) -> Result<bool, Failure> {
+    let Some(snapshot) = vm.snapshot(snapshot) else { return Ok(false) };
+    let current = vm.spec.image();
+    match &snapshot.image {
+        Some(saved) if saved != current && is_interactive() => offer(&format!(
+            "The snapshot was taken with image={saved}, and the VM has '{current}'.\nRevert the image too?"
+        )),
+        None if vm.first_image.is_some() => {
+            warn(format!("{} keeps image={current}, whichever it had at the snapshot", vm.label()));
+            Ok(false)
+        }
+        _ => Ok(false),
+    }
 }
 
 impl Target {

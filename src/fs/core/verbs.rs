@@ -2,7 +2,8 @@
 
 use super::table::RequestContext;
 use blixard_engine_state::{Command, Conditions};
-use blixard_text::{Attr, Refusal, attrs::shown, unknown};
+use blixard_text::attrs::{shown, without_list_operator};
+use blixard_text::{Attr, Refusal, unknown};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -22,6 +23,8 @@ pub(crate) struct Verb {
 pub(crate) enum VerbAction {
     /// Builds a command for the replicated log.
     Command(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
+    /// Like `Command`, for a verb that also takes `ATTR+=` and `ATTR-=`. It must refuse them where `ATTR` is no list.
+    WithLists(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
     /// Like `Command`, for a command that takes asynchronous work to build. That work starts after the whole write has
     /// been validated.
     Deferred(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<DeferredCommand, Refusal>),
@@ -59,6 +62,14 @@ impl<'l> Attributes<'l> {
                     attr.key, attr.key
                 )));
             }
+        }
+        Ok(Attributes(attrs))
+    }
+
+    fn with_lists(attrs: &'l [Attr], verb: &Verb) -> Result<Attributes<'l>, Refusal> {
+        for attr in attrs {
+            let plain = Attr { key: without_list_operator(&attr.key).to_owned(), ..attr.clone() };
+            Attributes::new(&[plain], verb.attributes, verb.name)?;
         }
         Ok(Attributes(attrs))
     }
@@ -133,9 +144,12 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
             "invalid wait=: a write does not wait; read the file `wait` after it, or use `call` or blixard write --wait",
         ));
     }
-    let attributes = Attributes::new(attrs, verb.attributes, verb.name)?;
+    let attributes = match verb.action {
+        VerbAction::WithLists(_) => Attributes::with_lists(attrs, verb)?,
+        _ => Attributes::new(attrs, verb.attributes, verb.name)?,
+    };
     match verb.action {
-        VerbAction::Command(command) => {
+        VerbAction::Command(command) | VerbAction::WithLists(command) => {
             command(request, &attributes).map(|command| ParsedLine::Command(Box::pin(std::future::ready(Ok(command)))))
         }
         VerbAction::Deferred(command) => command(request, &attributes).map(ParsedLine::Command),

@@ -82,6 +82,7 @@ pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
         disk.value = Some(added.to_owned());
     }
     VmSpec::ATTRIBUTES.parse_given(&mut changes, &attrs)?;
+    changes.parse_list_edits(&attrs)?;
     changes.added_disk_bytes = changes.disk_bytes.take_if(|_| added.is_some());
     // An empty name removes the VM's name.
     let name = attributes.parsed("name", |text| if text.is_empty() { Ok(String::new()) } else { parse_name(text) })?;

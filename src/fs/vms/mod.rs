@@ -370,8 +370,9 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: attrs::SETTABLE,
-        help: "change attributes; image, cpus and memory take effect at the next start; owner= is for admins",
-        action: VerbAction::Command(|request, attributes| {
+        help: "change attributes; image, cpus and memory take effect at the next start; a list also takes += and -=; \
+               owner= is for admins",
+        action: VerbAction::WithLists(|request, attributes| {
             publish::checked(request, verb(request, attributes, attrs::set(attributes)?)?)
         }),
     },
@@ -389,7 +390,7 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "revert",
-        attributes: &["name", "version", "id"],
+        attributes: &["name", "with-image", "version", "id"],
         help: "give its disk the contents of a snapshot; a running VM is killed and started again",
         action: VerbAction::Command(snapshots::revert),
     },

@@ -80,9 +80,9 @@ fn removal(object: u64, name: String) -> Command {
 }
 
 /// The columns of `list`, which are also the keys of `status`.
-const FIELDS: [&str; 9] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory"];
+const FIELDS: [&str; 10] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory", "image"];
 
-fn fields(snapshot: &Snapshot) -> [String; 9] {
+fn fields(snapshot: &Snapshot) -> [String; 10] {
     let view = views::snapshot(snapshot);
     [
         view.name,
@@ -94,6 +94,7 @@ fn fields(snapshot: &Snapshot) -> [String; 9] {
         size::print(view.stored),
         view.id.to_string(),
         view.memory.map_or("no".to_owned(), size::print),
+        view.image.unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
@@ -130,7 +131,8 @@ pub(super) fn take(request: &RequestContext<'_>, attributes: &Attributes<'_>) ->
 
 /// The verb `revert`.
 pub(super) fn revert(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
-    verb(request, attributes, VmVerb::Revert { name: required_name(attributes)? })
+    let with_image = attributes.parsed("with-image", yes_no::parse)?.unwrap_or_default();
+    verb(request, attributes, VmVerb::Revert { name: required_name(attributes)?, with_image })
 }
 
 /// The verb `remove-snapshot`.

@@ -51,7 +51,7 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         first_image: owned(vm.first_image.as_deref()),
         machine_type: vm.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
         cpu_model: owned(cpu_model(vm)),
-        next_start: vm.next_start(state.rules()),
+        next_start: vm.next_start_with_secrets(state),
         disk_missing: vm.volume.is_lost(),
         storage: vm.volume.shared_storage.as_ref().map(|_| "shared".to_owned()),
         storage_name: vm.spec.disk_bytes.map(|_| storage::name_of(vm.volume.shared_storage.as_deref()).to_owned()),
@@ -136,6 +136,7 @@ pub(super) fn snapshot(snapshot: &Snapshot) -> view::Snapshot {
         disk: snapshot.disk_bytes,
         stored: snapshot.stored_bytes,
         id: snapshot.id.0,
+        image: snapshot.image().map(str::to_owned),
         memory: snapshot.memory.as_ref().map(|memory| memory.bytes()),
     })
 }

@@ -4,14 +4,14 @@ use crate::core::table::RequestContext;
 use blixard_api::call::WARNED_ATTRIBUTES;
 use blixard_engine_state::network::{EgressRule, Protocol};
 use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm, VmId};
-use blixard_text::attrs::AttrLine;
+use blixard_text::attrs::{AttrLine, without_list_operator};
 use std::collections::BTreeSet;
 
 /// The VM's warning, if one of these verbs may have caused it.
 pub(super) fn after_verbs(request: &RequestContext<'_>, lines: &[AttrLine]) -> Option<String> {
     let sets = lines.iter().filter(|line| line.attrs.first().is_some_and(|verb| verb.key == "set"));
     let mut given = sets.flat_map(|line| &line.attrs).filter(|attr| attr.value.as_deref() != Some(""));
-    if !given.any(|attr| WARNED_ATTRIBUTES.contains(&attr.key.as_str())) {
+    if !given.any(|attr| WARNED_ATTRIBUTES.contains(&without_list_operator(&attr.key))) {
         return None;
     }
     of(request.state, request.state.vms.get(VmId(request.object))?)
@@ -112,7 +112,7 @@ fn unmounted_volumes(state: &State, vm: &Vm) -> Option<String> {
     let dirs = state.unmounted_volumes(&vm.spec);
     let first = dirs.first()?;
     Some(format!(
-        "the image's VOLUME {} has no mount, so its data goes with the VM or its image; add mount=VOLUME:{first}",
+        "the image's VOLUME {} has no mount, so its data goes with the VM or its image; add mount+=VOLUME:{first}",
         dirs.join(" and ")
     ))
 }

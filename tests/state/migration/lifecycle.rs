@@ -94,7 +94,7 @@ fn conflicting_changes_are_refused_during_a_migration() {
         migrate("delta"),
         VmVerb::Pause,
         SNAPSHOT,
-        VmVerb::Revert { name: "a".to_owned() },
+        VmVerb::Revert { name: "a".to_owned(), with_image: false },
         VmVerb::RemoveSnapshot { name: "a".to_owned() },
         VmVerb::Clone { snapshot: "a".to_owned(), name: None },
         set(SpecChanges { disk_bytes: Some(2 << 20), ..SpecChanges::default() }),

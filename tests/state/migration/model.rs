@@ -48,7 +48,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     let grow = set(SpecChanges { disk_bytes: Some(2 << 20), ..SpecChanges::default() });
     let disk_verbs = vec![
         SNAPSHOT,
-        VmVerb::Revert { name: name() },
+        VmVerb::Revert { name: name(), with_image: false },
         VmVerb::RemoveSnapshot { name: name() },
         VmVerb::Clone { snapshot: name(), name: None },
         VmVerb::CloneCurrent { name: None },

@@ -190,7 +190,10 @@ fn a_sleeper_without_room_keeps_its_memory_at_a_stop_and_refuses_a_restart() {
 fn only_a_verb_that_needs_the_guest_wakes_it() {
     let mut cluster = asleep_with_volume();
     let memory = cluster.expect_vm(1).spec.memory_bytes;
-    assert_eq!(try_call(&mut cluster, VmVerb::Revert { name: "none".to_owned() }), Err(Code::NotFound));
+    assert_eq!(
+        try_call(&mut cluster, VmVerb::Revert { name: "none".to_owned(), with_image: false }),
+        Err(Code::NotFound)
+    );
     assert_eq!(call_all(&mut cluster, "nobody", vec![verb(1, VmVerb::Restart)]), Err(Code::Denied));
     let id = call(&mut cluster, set(SpecChanges { memory_bytes: Some(2 * memory), ..SpecChanges::default() }));
     assert_eq!((answer(&cluster, id), cluster.expect_vm(1).is_asleep()), ("done", true));
@@ -257,7 +260,7 @@ fn a_drain_is_done_when_its_node_is_empty() {
 #[test]
 fn no_verb_overtakes_one_that_waits_for_the_wake() {
     let mut cluster = asleep_with_volume();
-    let revert = call(&mut cluster, VmVerb::Revert { name: "warm".to_owned() });
+    let revert = call(&mut cluster, VmVerb::Revert { name: "warm".to_owned(), with_image: false });
     assert_refused(&mut cluster, 1, VmVerb::RemoveSnapshot { name: "warm".to_owned() }, Code::Busy, "earlier verb");
     settle(&mut cluster);
     assert_eq!(answer(&cluster, revert), "done");
@@ -290,7 +293,7 @@ proptest! {
         let warm = || "warm".to_owned();
         let verbs = [
             VmVerb::Start, VmVerb::Restart, VmVerb::Suspend, VmVerb::Kill, VmVerb::Stop { grace_ms: None }, SHUT_DOWN,
-            FORCE_DELETE, SNAPSHOT, VmVerb::Revert { name: warm() }, VmVerb::RemoveSnapshot { name: warm() },
+            FORCE_DELETE, SNAPSHOT, VmVerb::Revert { name: warm(), with_image: false }, VmVerb::RemoveSnapshot { name: warm() },
             VmVerb::CloneCurrent { name: None }, fork(true), attach("a"), detach("a"),
         ];
         let mut cluster = asleep_with_volume();

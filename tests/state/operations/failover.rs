@@ -28,7 +28,7 @@ fn failover_wins_over_every_operation() {
     let name = take(&mut idle);
     let verbs = [
         SNAPSHOT,
-        VmVerb::Revert { name: name.clone() },
+        VmVerb::Revert { name: name.clone(), with_image: false },
         VmVerb::RemoveSnapshot { name: name.clone() },
         VmVerb::Clone { snapshot: name, name: None },
         migrate("delta"),

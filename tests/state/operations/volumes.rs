@@ -169,7 +169,7 @@ fn play(cluster: &mut Cluster, model: &mut Model, (action, vm, index): (u8, usiz
         }
         (7, _) => assert!(run(cluster, id, if can_plug { VmVerb::Suspend } else { VmVerb::Resume })),
         (8, _) => drop(cluster.verb(id, VmVerb::SnapshotMemory { name: Some("warm".to_owned()) })),
-        (9, _) => drop(cluster.verb(id, VmVerb::Revert { name: "warm".to_owned() })),
+        (9, _) => drop(cluster.verb(id, VmVerb::Revert { name: "warm".to_owned(), with_image: false })),
         (10, _) => drop(cluster.verb(id, VmVerb::RemoveSnapshot { name: "warm".to_owned() })),
         (11, _) => {
             let backup =

@@ -19,7 +19,7 @@ $ leader=$(sed -n 's/^leader //p' status); lab kill $leader; lab start $leader; 
 
 # A failure shows at once, and the last certificate stays.
 $ blixard set site host=shop.example,elsewhere.example; eventually grep '^elsewhere.example .* failing .*443' certificates
-$ blixard set site host=shop.example; echo set acme=https://$OUTSIDE:1/dir >ctl; eventually grep '^shop.example .* failing .*refused' certificates
+$ blixard set site host-=elsewhere.example; echo set acme=https://$OUTSIDE:1/dir >ctl; eventually grep '^shop.example .* failing .*refused' certificates
 $ eventually grep 'cannot be issued or renewed' nodes/beta/health; served shop.example 2 issuer; ! grep -r 'PRIVATE KEY' log certificates
 issuer=...Pebble...
 $ echo set acme= >ctl; eventually get shop.example

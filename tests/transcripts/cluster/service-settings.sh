@@ -12,6 +12,7 @@ $ logged web '^got'; blixard logs web --tail 1 | tr -d '\r'; blixard exec -nu ap
 got image 1 two words 11 app /new 1048576
 1 sesame-4711 sesame-4711 app /home/app /new
 $ blixard set web env=A=private; as ann cat vms/web/{spec,status,json} vms/json | grep -E 'A=private|"private"|two words'
+blixard: warning: env= of web drops B; env+= adds to the list
 blixard: warning: web needs a restart for env=(hidden)
 [exit 1]
 $ guest web sync; grep -rlaD skip sesame-4711 $SCRATCH/alpha/data /proc/$(value vms/web pid)/cmdline
@@ -31,8 +32,10 @@ $ launch plain env=A=1 secret=WORD:word secret=FILE:word:file after=web --no-wai
 $ blixard set web after=plain
 blixard: ...'web' would wait for itself
 [exit 1]
-$ guest web 'touch /tmp/app-1'; guest plain 'echo $A $WORD $(cat $FILE)'; blixard set plain owner=ann; guest plain 'echo $A $WORD'
+$ guest web 'touch /tmp/app-1'; guest plain 'echo $A $WORD $(cat $FILE)'; blixard run 'echo $A $WORD $(cat $FILE)' vm=plain env=WORD=own -f
 1 sesame-4711 sesame-4711
+1 own sesame-4711
+$ blixard set plain owner=ann; guest plain 'echo $A $WORD'
 blixard: warning: plain needs a restart for secret=
 1
 $ blixard set plain protect=yes 2>/dev/null; blixard delete --force plain web; value vms/plain state; ls vms/web/status
@@ -73,7 +76,7 @@ kept
 file
 kept
 new
-$ blixard logs 5 --tail 1; blixard logs -f 5 --tail 1; blixard cat jobs/5/get | tar -t | grep -o new
+$ blixard logs 6 --tail 1; blixard logs -f 6 --tail 1; blixard cat jobs/6/get | tar -t | grep -o new
 new
 new
 new

@@ -23,14 +23,16 @@ export function Snapshots({ object, vm }) {
 }
 
 /** @param {Fields} vm @param {Fields} snapshot */
-function snapshotItem(vm, { name, state, created, origin, memory, stored }) {
+function snapshotItem(vm, { name, state, created, origin, memory, stored, image }) {
+  const hasOtherImage = Boolean(image) && image !== "-" && image !== vm.image;
   const hasMemory = memory !== "no";
   return item("snapshot", [name, state !== "ready" && badge(state), origin !== "user" && el("span.tag", origin)],
-    joined(dateTime(created), `${size(stored)} of disk`, hasMemory && `${size(memory)} of memory`),
+    joined(dateTime(created), `${size(stored)} of disk`, hasMemory && `${size(memory)} of memory`,
+      hasOtherImage && `image ${image}`),
     [
       state === "ready" && hasMemory && forkButton(vm, name),
       vmVerbs(vm, [
-        { verb: "revert", initial: { name } },
+        { verb: "revert", initial: hasOtherImage ? { name, "with-image": "yes" } : { name } },
         { verb: "clone", initial: { snapshot: name } },
         { verb: "remove-snapshot", initial: { name } },
       ]),

@@ -11,6 +11,7 @@
 mod declare;
 mod docs;
 mod field;
+mod heir;
 mod optional;
 mod row;
 pub mod syntax;
@@ -20,6 +21,7 @@ pub(crate) mod testing;
 pub(crate) use declare::{settable, spec_and_changes, spec_struct};
 pub use docs::AttributeDoc;
 pub(crate) use field::{Binding, Field, Resolved, bind};
+pub use heir::Heir;
 pub(crate) use optional::{Given, Optional, OrEmpty};
 pub(crate) use row::{Attribute, Storage, row};
 
@@ -132,8 +134,18 @@ impl<S: Default, C: Default> Table<S, C> {
 
     /// Prints the changes of a `set`, each after a space.
     pub(crate) fn print_changes(&self, changes: &C, out: &mut dyn fmt::Write) -> fmt::Result {
+        self.print_changes_as(changes, out, |name| name)
+    }
+
+    /// Like [`Table::print_changes`], with another key for some attributes.
+    pub(crate) fn print_changes_as(
+        &self,
+        changes: &C,
+        out: &mut dyn fmt::Write,
+        key_of: impl Fn(&'static str) -> &'static str,
+    ) -> fmt::Result {
         let mut line = Printer::continuing(out);
-        self.given_fields().try_for_each(|(row, field)| field.print(changes, line.named(row.name)))
+        self.given_fields().try_for_each(|(row, field)| field.print(changes, line.named(key_of(row.name))))
     }
 
     /// Prints a request in the syntax of `new`: routable attributes from `given`, and the others from `spec`.

@@ -1,6 +1,6 @@
 //! One row of an attribute table.
 
-use super::Field;
+use super::{Field, Heir};
 
 /// One attribute. Build it with [`row`].
 pub(crate) struct Attribute<S: 'static, C: 'static> {
@@ -13,6 +13,8 @@ pub(crate) struct Attribute<S: 'static, C: 'static> {
     pub(super) since: Option<u8>,
     pub(super) needs_restart: bool,
     pub(super) is_private: bool,
+    pub(super) dropped_by: &'static [Heir],
+    pub(super) binds_children: bool,
 }
 
 /// Where an attribute's value is stored.
@@ -48,6 +50,8 @@ pub(crate) const fn row<S, C>(name: &'static str, storage: Storage<S, C>, help: 
         since: None,
         needs_restart: false,
         is_private: false,
+        dropped_by: &[],
+        binds_children: false,
     }
 }
 

@@ -6,8 +6,8 @@
 use super::{Call, Goal, NewFork, Note, VmGoal};
 use crate::vm::device::{DeviceVerb, Plug};
 use crate::{
-    ActualState, Command, DiskJob, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, SpecChanges, State, Vm, VmId,
-    VmVerb, VolumeVerb,
+    ActualState, Command, DiskJob, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, Snapshot, SpecChanges, State,
+    Vm, VmId, VmVerb, VolumeVerb,
 };
 use blixard_util::mutants::{Mutant, injected};
 
@@ -33,6 +33,36 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::Plan { name, verb: PlanVerb::Start(task) } => {
             if let Ok(plan) = state.plans.named(name) {
                 call.expect(Goal::Run(plan.id, *task, state.seq()));
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Warns of the side effects that an accepted verb has on this VM, which is as it was before.
+pub(super) fn warn_of_losses(call: &mut Call, vm: &Vm, verb: &VmVerb) {
+    let label = vm.label();
+    match verb {
+        VmVerb::Set { changes, .. } => {
+            for (attribute, was_open) in [("allow", vm.spec.allow.is_empty()), ("egress", vm.spec.egress.is_empty())] {
+                if was_open && changes.edits_list(attribute) {
+                    call.warn(format!("{label} had no {attribute}= rule, so all that is not listed is now blocked"));
+                }
+            }
+            for (attribute, items) in changes.dropped_items(&vm.spec) {
+                call.warn(format!(
+                    "{attribute}= of {label} drops {}; {attribute}+= adds to the list",
+                    items.join(", ")
+                ));
+            }
+        }
+        VmVerb::Revert { name, with_image: false } => {
+            let saved = vm.snapshot_named(name).ok().and_then(Snapshot::image);
+            if let Some(saved) = saved.filter(|saved| *saved != vm.spec.image) {
+                call.warn(format!(
+                    "{label} keeps image={}, but the snapshot's data is from '{saved}'; with-image=yes reverts both",
+                    vm.spec.image
+                ));
             }
         }
         _ => {}
@@ -140,13 +170,16 @@ impl VmGoals<'_> {
             self.note_operation(OperationKind::GrowDisk);
             self.expect(VmGoal::Grown { bytes });
         }
-        if changes.nics.is_some() {
+        if changes.nics.is_some() || changes.edits_list("nic") {
             self.await_plugs(|plug| plug.nic().is_some());
         }
         for mount in changes.service.mounts.iter().flatten() {
             self.await_plugs(|plug| plug.volume().is_some() && plug.name() == mount.volume);
+            if let Some(warning) = self.state.ambiguous_mount(vm, mount) {
+                self.call.warn(warning);
+            }
         }
-        if changes.ssh_keys.is_some() {
+        if changes.ssh_keys.is_some() || changes.edits_list("ssh-key") {
             self.expect(VmGoal::SshKeys);
         }
         if let Some(pending) = vm.needs_restart_for(self.state.rules()) {

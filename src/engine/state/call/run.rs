@@ -30,17 +30,20 @@ impl Call {
         let own_verbs =
             |tx: &Transaction<'_>| queue(tx.state, *id).iter().filter(|waiting| waiting.call == tx.cx.call).count();
         let deferred_before = own_verbs(tx);
-        let reply = match vm {
-            Some(vm) if wake::must_wait(tx, &vm, verb, |tx| dispatch(tx, command))? => {
-                defer(tx, &vm, verb.clone())?;
+        let reply = match &vm {
+            Some(vm) if wake::must_wait(tx, vm, verb, |tx| dispatch(tx, command))? => {
+                defer(tx, vm, verb.clone())?;
                 if conditions.version.is_some() {
                     // A second verb with the same `version=` must be refused.
-                    store_vm(tx, Vm::clone(&vm), EventKind::Set);
+                    store_vm(tx, Vm::clone(vm), EventKind::Set);
                 }
                 Reply::Done
             }
             _ => dispatch(tx, command)?,
         };
+        if let Some(before) = &vm {
+            goals::warn_of_losses(self, before, verb);
+        }
         if own_verbs(tx) > deferred_before && !matches!(verb, VmVerb::ForceDelete { .. }) {
             self.expect(Goal::Vm(*id, VmGoal::Deferred));
         } else {

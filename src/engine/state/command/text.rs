@@ -274,7 +274,9 @@ impl fmt::Display for VmVerb {
                 quoted_attr(f, "bandwidth", bandwidth.map(size::print).as_deref())
             }
             VmVerb::MigrateCancel => f.write_str("migrate-cancel"),
-            VmVerb::Revert { name } => write!(f, "revert name={}", quote(name)),
+            VmVerb::Revert { name, with_image } => {
+                write!(f, "revert name={}{}", quote(name), if *with_image { " with-image=yes" } else { "" })
+            }
             VmVerb::RemoveSnapshot { name } => write!(f, "remove-snapshot name={}", quote(name)),
         }
     }

@@ -64,6 +64,9 @@ pub enum VmVerb {
     /// Gives the disk the contents of a snapshot. A VM that runs is killed and started again.
     Revert {
         name: String,
+        /// A container's VM also gets the image that the snapshot was taken with.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        with_image: bool,
     },
     /// Merges a snapshot away.
     RemoveSnapshot {
@@ -142,7 +145,9 @@ impl VmVerb {
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
-            VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => RULES_CALLS,
+            VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } | VmVerb::Revert { with_image: true, .. } => {
+                RULES_CALLS
+            }
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
             VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,

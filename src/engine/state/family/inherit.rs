@@ -1,6 +1,7 @@
 //! A child never gets more than its parent.
 
 use super::{Guest, TreeAccess};
+use crate::attr_table::Heir;
 use crate::network::EgressRule;
 use crate::{Constraints, Isolation, JobRequest, JobSpec, SnapshotId, State, Vm, VmId, VmSpec};
 use blixard_text::{Refusal, size};
@@ -88,18 +89,11 @@ pub(crate) fn child_name(state: &State, parent: Guest, given: Option<&str>) -> R
 /// A new VM gets its parent's network, limits and placement.
 pub(crate) fn new_vm(state: &State, parent: Guest, given: &VmSpec) -> Result<VmSpec, Refusal> {
     let own = limits(state, parent)?;
-    let spec = VmSpec {
-        pool: own.pool.clone(),
-        allow: own.allow.clone(),
-        egress: if given.egress.is_empty() { own.egress.clone() } else { given.egress.clone() },
-        iops: own.iops,
-        bandwidth: own.bandwidth,
-        nic_bandwidth: own.nic_bandwidth,
-        storage: own.storage.clone(),
-        priority: own.priority,
-        constraints: Constraints { affinity: None, anti_affinity: None, ..own.constraints.clone() },
-        ..given.clone()
-    };
+    let mut spec = VmSpec::ATTRIBUTES.inherited_over(&own, Heir::Child, given);
+    if !given.egress.is_empty() {
+        // It may have less reach than its parent.
+        spec.egress.clone_from(&given.egress);
+    }
     check_vm(state, &own, &spec, own.disk_bytes)?;
     Ok(spec)
 }
@@ -121,7 +115,7 @@ pub(crate) fn fork(
     } else if state.volumes.in_snapshot(source, snapshot).any(|(volume, _)| volume.vm != Some(source.id)) {
         "a volume"
     } else {
-        return Ok(VmSpec { tags: Vec::new(), expire_volumes: Some(true), ..spec });
+        return Ok(VmSpec { expire_volumes: Some(true), ..VmSpec::ATTRIBUTES.inherited(&spec, Heir::GuestsFork) });
     };
     Err(Refusal::denied(format!("no permission: the snapshot has {lost} that its VM has lost; take a new one")))
 }

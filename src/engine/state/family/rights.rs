@@ -113,7 +113,7 @@ fn authorize_on_descendant(verb: &VmVerb) -> Result<(), Refusal> {
         | VmVerb::Delete
         | VmVerb::ShutDown { .. }
         | VmVerb::ForceDelete { with_volumes: false }
-        | VmVerb::Revert { .. }
+        | VmVerb::Revert { with_image: false, .. }
         | VmVerb::RemoveSnapshot { .. }
         | VmVerb::Userdata { .. } => Ok(()),
         VmVerb::Set { name: None, changes } => check_changes(changes, SET_ATTRIBUTES),

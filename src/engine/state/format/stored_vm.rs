@@ -7,7 +7,7 @@ use crate::backup::BackupRecord;
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
 use crate::vm::device::{Devices, Plug};
 use crate::vm::ssh_keys::SshKeyChanges;
-use crate::vm::{DataPlaces, Retries, Run, ServiceStatus, VmHealth};
+use crate::vm::{LastBoot, Retries, Run, ServiceStatus, VmHealth};
 use crate::{
     ActualState, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite, DiskWriteStatus,
     History, Migration, NodeId, Operation, Resume, Snapshot, SnapshotId, VirtualHardware, Vm, VmId, VmSpec, Volume,
@@ -140,7 +140,7 @@ pub(crate) struct StoredVm {
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     is_failing_over: bool,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    data_places: Option<Arc<DataPlaces>>,
+    data_places: Option<Arc<LastBoot>>,
 }
 
 impl StoredVm {
@@ -193,7 +193,7 @@ impl From<StoredVm> for Vm {
             history: stored.history,
             boot: stored.boot,
             first_image: stored.first_image,
-            data_places: stored.data_places,
+            last_boot: stored.data_places,
             userdata: stored.userdata,
             health: stored.health,
             instance_id: stored.instance_id,
@@ -287,7 +287,7 @@ impl From<Vm> for StoredVm {
             history: vm.history,
             boot: vm.boot,
             first_image: vm.first_image,
-            data_places: vm.data_places,
+            data_places: vm.last_boot,
             service: vm.run.service,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,

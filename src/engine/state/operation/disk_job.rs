@@ -173,6 +173,7 @@ impl Vm {
             }
             DiskJob::Revert(id) => {
                 let name = name_of(id);
+                self.revert_last_boot(id, tx.state.rules());
                 self.revert_memory(id, tx.state.rules());
                 DiskJobEvent::Reverted.with(&name)
             }

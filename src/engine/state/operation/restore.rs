@@ -6,7 +6,7 @@ use super::write::{check_replaceable, place_disk};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::vm::VmTransition;
-use crate::vm::create::admit_vm;
+use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::lifecycle::store_vm;
 use crate::vm::service::with_permitted_secrets;
 use crate::vm::spec::UNIT_BYTES;
@@ -76,7 +76,7 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
         _ => tx.user(),
     };
     let spec = with_permitted_secrets(tx, owner, spec.clone());
-    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), &spec, owner)? };
+    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), &spec, owner, ImageNeed::Data)? };
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     let id = vm.id;
     store_vm(tx, vm, EventKind::Created);
@@ -209,6 +209,9 @@ pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -
     if let Some(name) = restore.saved.name.as_deref().filter(|_| restore.is_new) {
         tx.state.vms.check_name(name, Some(vm.id))?;
         vm.name = Some(name.into());
+    }
+    if !restore.keeps_disk {
+        vm.outdate_last_boot(tx.state.rules());
     }
     vm.volume_is_back("restored");
     vm.operations.end(OperationKind::Restore, Ok(()));

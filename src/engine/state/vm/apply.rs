@@ -77,7 +77,7 @@ pub(crate) fn vm_verb(
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, &mut vm, name.as_deref(), *origin),
         VmVerb::Clone { snapshot: from, name } => return snapshot::clone_vm(tx, &vm, from, name.as_deref()),
         VmVerb::CloneCurrent { name } => return snapshot::clone_current(tx, vm, name.as_deref()),
-        VmVerb::Revert { name } => snapshot::revert(tx, &mut vm, name),
+        VmVerb::Revert { name, with_image } => snapshot::revert(tx, &mut vm, name, *with_image),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, &mut vm, name),
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, &mut vm, node.as_deref(), *bandwidth),
         VmVerb::MigrateCancel => migration::cancel(tx.state, &mut vm),
@@ -142,6 +142,7 @@ pub(crate) fn vm_report(
     if matches!(report, VmReport::Health { .. }) && !tx.state.nodes.get(tx.cx.node).is_some_and(|node| node.is_live()) {
         return Ok(Reply::Unchanged);
     }
+    vm.record_boot(tx.state, report);
     let change = match report {
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, &mut vm, *due_ms),
         VmReport::GrowFailed { .. } => {

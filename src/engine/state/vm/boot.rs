@@ -157,6 +157,7 @@ impl Vm {
     pub fn uses_image(&self, name: &str) -> bool {
         [&self.spec.image, self.first_image()].contains(&name) && !self.spec.is_ejected()
             || self.system_image(self.effective_spec()) == Some(name)
+            || self.image_after_revert() == Some(name)
             || self.resuming_spec().is_some_and(|spec| spec.image == name)
             || self.wanted_images().any(|image| image == name)
     }

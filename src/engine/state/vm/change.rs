@@ -7,6 +7,7 @@ use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::TreeAccess;
+use crate::attr_table::Heir;
 use crate::backup::owners::record_new_owner;
 use crate::call::deferred::check_nothing_deferred;
 use crate::family::inherit;
@@ -43,7 +44,7 @@ pub(super) fn set_vm(
         }
         None => vm.name.clone(),
     };
-    let spec = Arc::new(vm.spec.with_changes(changes));
+    let spec = Arc::new(vm.spec.with_changes(&changes.resolved(&vm.spec)?));
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
     check_no_cycle(tx.state, vm.id, name.as_deref(), &spec)?;
     let mut change = vm.set(name, spec)?;
@@ -148,9 +149,8 @@ fn has_mounted_volumes(vm: &Vm) -> bool {
 fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
     tx.state.users.existing(owner)?;
-    if !vm.spec.service.secrets.is_empty() {
-        let mut spec = VmSpec::clone(&vm.spec);
-        spec.service.secrets.clear();
+    let spec = VmSpec::ATTRIBUTES.inherited(&vm.spec, Heir::NewOwner);
+    if spec != *vm.spec {
         vm.set(vm.name.clone(), spec.into())?;
         vm.forget_revoked_secrets(tx.state);
         vm.check_fits_memory(tx.state.rules())?;

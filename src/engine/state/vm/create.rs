@@ -31,7 +31,8 @@ pub(crate) fn create_vm(
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
     let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.state.rules());
     let hardware = spec.hardware.or(latest);
-    let mut vm = admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner)?;
+    let mut vm =
+        admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner, ImageNeed::Data)?;
     // A copy or a restore is not refused for this. Its status has a warning.
     named_hosts::check_vm(tx.state, None, &spec)?;
     attach_missing(tx, &mut vm, &spec.volumes)?;
@@ -41,12 +42,21 @@ pub(crate) fn create_vm(
     Ok(reply)
 }
 
+/// How much of its image a new VM needs.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum ImageNeed {
+    Data,
+    /// Its disk is copied from one that does not read from the image.
+    Record,
+}
+
 /// Checks a new VM against the rules and its owner's quota, and allocates its id and address. The caller stores it.
 pub(crate) fn admit_vm(
     tx: &mut Transaction<'_>,
     vm_name: Option<&str>,
     spec: &VmSpec,
     owner: &str,
+    need: ImageNeed,
 ) -> Result<Vm, Refusal> {
     spec.check()?;
     if !spec.volumes.is_empty() {
@@ -59,7 +69,8 @@ pub(crate) fn admit_vm(
     if let Some(vm_name) = vm_name {
         tx.state.vms.check_name(vm_name, None)?;
     }
-    if !spec.is_ejected() {
+    let has_enough = need == ImageNeed::Record && tx.state.images.disk_image(&spec.image).is_some();
+    if !spec.is_ejected() && !has_enough {
         tx.check_image_ready(&spec.image)?;
     }
     let (spec, boot) = resolve_boot(&tx.state.images, spec)?;

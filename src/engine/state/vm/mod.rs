@@ -42,6 +42,7 @@ mod health;
 pub mod health_check;
 mod identity;
 pub(super) mod invariants;
+mod last_boot;
 pub(super) mod lifecycle;
 mod node_failure;
 mod pending;
@@ -61,8 +62,9 @@ mod verbs;
 pub use cloud_init::{CloudInit, CloudInitStatus};
 pub use health::{HEALTH_RESTARTS_MAX, HealthPolicy, VmHealth};
 pub use identity::VmIdentity;
+pub use last_boot::LastBoot;
 pub use run::{Retries, Run};
-pub use service::{DataPlaces, ServiceStatus};
+pub use service::ServiceStatus;
 
 use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::{
@@ -138,7 +140,7 @@ pub struct Vm {
     /// The name of that image, once `set image=` has given a container's VM another.
     pub first_image: Option<Arc<str>>,
     /// None until a container's entry point has run.
-    pub data_places: Option<Arc<DataPlaces>>,
+    pub last_boot: Option<Arc<LastBoot>>,
     /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
     pub userdata: Option<Arc<str>>,
     /// None if it is the VM's UUID; see [`Vm::instance_id()`].
@@ -209,7 +211,7 @@ impl Vm {
             spec: Arc::new(spec.clone()),
             boot: None,
             first_image: None,
-            data_places: None,
+            last_boot: None,
             userdata: None,
             instance_id: None,
             backups: Vec::new(),

@@ -2,7 +2,7 @@
 //! the values that it was saved with.
 
 use crate::rules::RULES_CALLS;
-use crate::{Allocation, Vm, VmSpec};
+use crate::{Allocation, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -13,6 +13,18 @@ impl Vm {
             return self.run.started_spec.as_ref()?.pending_changes(&self.spec, rules);
         }
         self.resuming_spec()?.pending_changes(&self.spec, rules)
+    }
+
+    /// Like [`Vm::next_start`], with the secrets that have new values.
+    pub fn next_start_with_secrets(&self, state: &State) -> Option<String> {
+        let mut parts = Vec::from_iter(self.next_start(state.rules()));
+        for secret in self.rotated_secrets(state) {
+            let word = format!("secret={secret}");
+            if !parts.iter().any(|part| part.contains(&word)) {
+                parts.push(word);
+            }
+        }
+        (!parts.is_empty()).then(|| parts.join(" "))
     }
 
     /// Like [`Vm::next_start`], without a disk that is growing now.

@@ -1,5 +1,6 @@
 //! The service in a container's VM: its status, its volumes and secrets, and changes of its image.
 
+use super::spec::Mount;
 use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::backup::RESTORED_CONTAINER;
 use crate::event::truncate_message;
@@ -8,7 +9,7 @@ use crate::job::spec::JobSecret;
 use crate::machine::transaction::Transaction;
 use crate::operation::Work;
 use crate::volume::named::attach::attach;
-use crate::{ActualState, EventKind, HealthCheck, Image, State, Vm, VmSpec};
+use crate::{ActualState, EventKind, HealthCheck, Image, NamedVolume, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -27,14 +28,6 @@ pub enum ServiceStatus {
     },
     /// The guest powers off next.
     Failed(Arc<str>),
-}
-
-/// Where the service kept its data when it last ran.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataPlaces {
-    mounted: Vec<String>,
-    /// As in [`ServiceStatus::Running`].
-    with_data: Option<Vec<String>>,
 }
 
 impl Vm {
@@ -83,7 +76,9 @@ impl Vm {
         }
         if let ServiceStatus::Running { with_data, .. } = &status {
             let mounted = self.effective_spec().service.mounts.iter().map(|mount| mount.path.clone()).collect();
-            self.data_places = Some(Arc::new(DataPlaces { mounted, with_data: with_data.clone() }));
+            let boot = self.last_boot_mut();
+            boot.mounted = mounted;
+            boot.with_data.clone_from(with_data);
         }
         let was_restarting = self.service_state() == Some("restarting");
         self.run.service = Some(Arc::new(status));
@@ -127,7 +122,7 @@ impl Vm {
             // It has no disk yet.
             return None;
         }
-        let places = self.data_places.clone().unwrap_or_default();
+        let places = self.last_boot.clone().unwrap_or_default();
         if let Some(dirs) = &places.with_data {
             return dirs.first().cloned();
         }
@@ -141,6 +136,22 @@ impl State {
     /// None if it is not known what the image's VMs run.
     pub fn container_info(&self, image: &str) -> Option<&ContainerInfo> {
         self.images.named(image).filter(|_| image != RESTORED_CONTAINER)?.container.as_deref()
+    }
+
+    /// A warning if the mount's name is the serial of one volume, and the name of another. A copy has such mounts.
+    pub fn ambiguous_mount(&self, vm: &Vm, mount: &Mount) -> Option<String> {
+        let used = self.volume_of_mount(vm, mount)?;
+        let named = self.volumes.named(&mount.volume).filter(|named| named.id != used.id && named.owner == vm.owner)?;
+        Some(format!(
+            "mount={mount} of {} uses volume '{}', which has that serial, and not volume '{}'",
+            vm.label(),
+            used.name,
+            named.name
+        ))
+    }
+
+    pub fn volume_of_mount(&self, vm: &Vm, mount: &Mount) -> Option<&NamedVolume> {
+        self.volumes.get(vm.plugs.iter().filter(|plug| plug.name() == mount.volume).find_map(|plug| plug.volume())?)
     }
 
     /// The `VOLUME`s of the spec's image that have no mount.
@@ -223,7 +234,7 @@ pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool)
         vm.check_unprotected()?;
         if let Some(dir) = vm.unmounted_data(state, image).filter(|_| !force) {
             return Err(Refusal::busy(format!(
-                "{} is busy: its data in {dir} would stay behind; first start it with mount=VOLUME:{dir}, which \
+                "{} is busy: its data in {dir} would stay behind; first start it with mount+=VOLUME:{dir}, which \
                  copies the data to a blank volume, or use 'set image={image} force=yes'",
                 vm.display_name()
             )));

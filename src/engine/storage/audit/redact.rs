@@ -20,7 +20,7 @@ const HIDDEN: &str = "(hidden)";
 const COMMAND_PREFIX: &str = "command='";
 
 /// People put the secret itself where its name belongs, and the command is then refused.
-const SECRET_ATTRIBUTES: &[&str] = &["secret=", "password=", "credentials=", "offsite="];
+const SECRET_ATTRIBUTES: &[&str] = &["secret=", "secret+=", "secret-=", "password=", "credentials=", "offsite="];
 
 /// Hides the values of a refused command that may be secrets.
 pub(super) fn without_refused_secrets(line: &str) -> Cow<'_, str> {
@@ -37,7 +37,10 @@ impl AuditView {
         match self {
             AuditView::Whole => &[],
             AuditView::Open => &["lock=", "program="],
-            AuditView::Private => &["lock=", "program=", "token=", "comment=", "check=", "env=", "why=", "error="],
+            AuditView::Private => &[
+                "lock=", "program=", "token=", "comment=", "check=", "check+=", "check-=", "env=", "env+=", "env-=",
+                "why=", "error=",
+            ],
         }
     }
 

@@ -1,5 +1,6 @@
 //! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
 
+mod lists;
 mod service;
 mod serving;
 mod syntax;
@@ -7,6 +8,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use lists::ListEdit;
 pub use service::{Mount, ServiceChanges, ServiceSpec};
 pub use serving::{ServingChanges, ServingSpec};
 
@@ -16,7 +18,7 @@ use crate::TreeAccess;
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::network::EgressRule;
-use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
 use crate::support::rare::Rare;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
@@ -198,6 +200,8 @@ spec_and_changes! {
         /// Change the image although that leaves data behind.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub force: bool,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub list_edits: Vec<ListEdit>,
     }
 }
 
@@ -327,7 +331,9 @@ impl fmt::Display for VmSpec {
 
 impl SpecChanges {
     pub(crate) fn is_users_or_expiry(&self) -> bool {
-        *self == SpecChanges { users: self.users.clone(), expires_ms: self.expires_ms, ..SpecChanges::default() }
+        let mut others = SpecChanges { users: None, expires_ms: None, ..self.clone() };
+        others.list_edits.retain(|edit| edit.attribute != "users");
+        others == SpecChanges::default()
     }
 
     /// The rules that these changes need.
@@ -335,6 +341,9 @@ impl SpecChanges {
         let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
         let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
+        if !self.list_edits.is_empty() {
+            return attributes.max(RULES_CALLS);
+        }
         if self.force {
             return attributes.max(RULES_VOLUME_LIFECYCLE);
         }
@@ -366,7 +375,8 @@ fn checks_since(checks: &[HealthCheck]) -> u8 {
 /// The attributes of `set`, each after a space.
 impl fmt::Display for SpecChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        VmSpec::ATTRIBUTES.print_changes(self, f)?;
+        VmSpec::ATTRIBUTES.print_changes_as(self, f, |attribute| self.key_of(attribute))?;
+        self.list_edits.iter().try_for_each(|edit| edit.fmt(f))?;
         self.added_disk_bytes.iter().try_for_each(|bytes| write!(f, " disk=+{}", size::print(*bytes)))?;
         if self.force {
             f.write_str(" force=yes")?;

@@ -12,7 +12,7 @@ use super::{
 use crate::TreeAccess;
 use crate::attr_table::syntax::Repeated;
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
-use crate::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+use crate::attr_table::{Attribute, Given, Heir, Optional, OrEmpty, Storage, bind, row};
 use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
 use crate::job::spec::secrets::SecretList;
 use crate::job::spec::syntax::Environment;
@@ -25,6 +25,10 @@ use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
 use crate::vm::device::{ATTACHED_VOLUMES_MAX, BootOrder, DiskBus, Display, FURTHER_NICS_MAX, NicModel};
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
+
+/// These run beside their source. A restored VM usually takes its place.
+const SECOND_VMS: &[Heir] = &[Heir::Clone, Heir::Fork];
+const COPIES: &[Heir] = &[Heir::Clone, Heir::Fork, Heir::Restore];
 
 /// A field that only `new` takes.
 macro_rules! fixed {
@@ -85,8 +89,12 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .default_text("the size of a disk image, else none")
     .at_next_start(),
-    row("pool", fixed!(pool, Optional(Name)), "the address pool; see ipam/list").default_text(DEFAULT_POOL),
-    row("ip", fixed!(ip, Optional(Address)), "an address in that pool").default_text("the lowest free one"),
+    row("pool", fixed!(pool, Optional(Name)), "the address pool; see ipam/list")
+        .default_text(DEFAULT_POOL)
+        .binds_children(),
+    row("ip", fixed!(ip, Optional(Address)), "an address in that pool")
+        .default_text("the lowest free one")
+        .dropped_by(SECOND_VMS),
     row("restart", settable!(restart, Keyword(RestartPolicy::WORDS)), "when to restart it after it exits"),
     row("grace", settable!(grace_ms, Duration(GRACE_MS)), "how long a stop waits for the guest").json_key("grace_ms"),
     row(
@@ -99,9 +107,12 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         "node",
         settable!(constraints.node, Clearable(OrEmpty(Name))),
         "pin it to this node, so that it cannot migrate or fail over",
-    ),
-    row("arch", settable!(constraints.arch, Clearable(Label)), "run only on nodes of this architecture"),
-    row("labels", settable!(constraints.labels, Labels), "run only on nodes that have all of these labels"),
+    )
+    .binds_children(),
+    row("arch", settable!(constraints.arch, Clearable(Label)), "run only on nodes of this architecture")
+        .binds_children(),
+    row("labels", settable!(constraints.labels, Labels), "run only on nodes that have all of these labels")
+        .binds_children(),
     row(
         "affinity",
         settable!(constraints.affinity, Clearable(OrEmpty(Name))),
@@ -114,14 +125,16 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .json_key("anti_affinity"),
     row("place", settable!(place, Keyword(PlacementPolicy::WORDS)), "how to choose among the eligible nodes"),
-    row("priority", settable!(priority, Number(0..=PRIORITY_MAX)), "the order among VMs that wait for capacity"),
+    row("priority", settable!(priority, Number(0..=PRIORITY_MAX)), "the order among VMs that wait for capacity")
+        .binds_children(),
     row("firmware", settable!(firmware, Optional(Keyword(Firmware::WORDS))), "the firmware that boots a disk image")
         .since(RULES_DISK_IMAGES)
         .default_text("the image's")
         .at_next_start(),
     row("cdrom", settable!(cdrom, Clearable(Name)), "an ISO image to attach").since(RULES_DISK_IMAGES).at_next_start(),
     row("publish", settable!(publish, PortForwards), "forward a host port, or FIRST-LAST, to the guest")
-        .since(RULES_DISK_IMAGES),
+        .since(RULES_DISK_IMAGES)
+        .dropped_by(SECOND_VMS),
     row("ssh-key", settable!(ssh_keys, SshKeys), "an SSH key for the default user of a cloud image")
         .since(RULES_DISK_IMAGES)
         .json_key("ssh_keys"),
@@ -130,7 +143,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         settable!(allow, Repeated { form: "PORT[/udp][@NETWORK]", limit: ALLOW_RULES_MAX }),
         "keep an incoming port or range open, and close all that are not listed",
     )
-    .since(RULES_SHARING),
+    .since(RULES_SHARING)
+    .binds_children(),
     row(
         "check",
         settable!(checks, HealthChecks),
@@ -205,29 +219,36 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .at_next_start(),
     row("protect", settable!(protect, Optional(YesNo)), "whether deleting the VM and replacing its disk are refused")
         .since(RULES_VOLUMES)
-        .default_text("no"),
+        .default_text("no")
+        .dropped_by(SECOND_VMS),
     row("hardware", settable!(hardware, Optional(HardwareVersion)), "the version of its virtual hardware")
         .since(RULES_VOLUMES)
         .default_text("latest")
         .at_next_start(),
     row("mac", settable!(mac, Optional(MacAddress)), "its MAC address; it can be set while the VM is off")
         .since(RULES_VOLUMES)
-        .default_text("a unique one"),
-    row("tags", settable!(tags, Labels), "words by which lists and commands select it").since(RULES_VOLUMES),
+        .default_text("a unique one")
+        .dropped_by(SECOND_VMS),
+    row("tags", settable!(tags, Labels), "words by which lists and commands select it")
+        .since(RULES_VOLUMES)
+        .dropped_by(&[Heir::GuestsFork]),
     row("users", settable!(users, UserNames), "other users who may start, stop, snapshot and enter it")
-        .since(RULES_VOLUMES),
+        .since(RULES_VOLUMES)
+        .dropped_by(COPIES),
     row("note", settable!(note, Clearable(Note)), "a description of up to 1K, which every user can read")
         .since(RULES_VOLUMES),
     row("iops", settable!(iops, Optional(IOPS)), "the first disk's limit of operations per second, or 0 for none")
         .since(RULES_VOLUMES)
-        .default_text("0"),
+        .default_text("0")
+        .binds_children(),
     row(
         "bandwidth",
         settable!(bandwidth, Optional(BANDWIDTH)),
         "the first disk's limit of bytes per second, or 0 for none",
     )
     .since(RULES_VOLUMES)
-    .default_text("0"),
+    .default_text("0")
+    .binds_children(),
     row(
         "nic-bandwidth",
         settable!(nic_bandwidth, Optional(BANDWIDTH)),
@@ -235,7 +256,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_VOLUMES)
     .default_text("0")
-    .json_key("nic_bandwidth"),
+    .json_key("nic_bandwidth")
+    .binds_children(),
     row(
         "nic",
         settable!(nics, Repeated { form: "NAME,pool=POOL", limit: FURTHER_NICS_MAX }),
@@ -248,7 +270,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         settable!(egress, Repeated { form: "none|HOST[:PORT]", limit: ALLOW_RULES_MAX }),
         "allow traffic to a name, *.NAME, an address or a network; all that is not listed is blocked",
     )
-    .since(RULES_VOLUMES),
+    .since(RULES_VOLUMES)
+    .binds_children(),
     row("display", settable!(display, Optional(Keyword(Display::WORDS))), "a screen, keyboard and pointer")
         .since(RULES_VOLUMES)
         .default_text("none")
@@ -287,7 +310,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .at_next_start(),
     row("storage", fixed!(storage, Optional(Name)), "the storage of its first disk; see storage/list")
         .since(RULES_VOLUMES)
-        .default_text("shared if a node has it, else local"),
+        .default_text("shared if a node has it, else local")
+        .binds_children(),
     row(
         "expires",
         settable!(expires_ms, Optional(ZeroIsOff(Duration(super::EXPIRES_MS)))),
@@ -295,7 +319,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_VOLUMES)
     .default_text("0")
-    .json_key("expires_ms"),
+    .json_key("expires_ms")
+    .dropped_by(COPIES),
     row(
         "expire-volumes",
         settable!(expire_volumes, Optional(YesNo)),
@@ -303,7 +328,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("no")
-    .json_key("expire_volumes"),
+    .json_key("expire_volumes")
+    .dropped_by(COPIES),
     row("volume", fixed!(volumes, NameList(ATTACHED_VOLUMES_MAX)), "volumes to attach; see volumes/list")
         .since(RULES_VOLUME_LIFECYCLE)
         .without_json(),
@@ -318,7 +344,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         settable!(service.secrets, OrEmpty(SecretList)),
         "a secret's value in a variable, as for jobs",
     )
-    .json_key("secrets"),
+    .json_key("secrets")
+    .dropped_by(&[Heir::NewOwner]),
     service_row(
         "cmd",
         settable!(service.cmd, Clearable(Line)),
@@ -361,10 +388,12 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .since(RULES_VOLUME_LIFECYCLE),
     row("public", settable!(serving.public, Optional(YesNo)), "whether its names are open without a login")
         .since(RULES_VOLUME_LIFECYCLE)
-        .default_text("no"),
+        .default_text("no")
+        .dropped_by(COPIES),
     row("host", settable!(serving.hosts, Hosts), "further DNS names for the first port of http=; admins only")
         .since(RULES_VOLUME_LIFECYCLE)
-        .json_key("hosts"),
+        .json_key("hosts")
+        .dropped_by(COPIES),
     row(
         "idle",
         settable!(serving.idle_ms, Optional(ZeroIsOff(Duration(IDLE_MS)))),

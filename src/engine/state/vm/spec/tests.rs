@@ -1,6 +1,7 @@
 //! Tests that derive from the table of VM attributes.
 
 use super::*;
+use crate::attr_table::Heir;
 use crate::attr_table::testing::SSH_KEY;
 use blixard_text::attrs::parse_line;
 use serde_json::json;
@@ -41,9 +42,92 @@ fn every_field_has_a_row() {
     .concat();
     assert_eq!(
         not_settable,
-        ["added_disk_bytes", "owner", "force"],
+        ["added_disk_bytes", "owner", "force", "list_edits"],
         "the verb parses these; other rows must be settable!"
     );
+}
+
+/// A new attribute fails this test until its heirs are listed here.
+#[test]
+fn each_heir_gets_its_attributes() {
+    let heirs = [Heir::Clone, Heir::Fork, Heir::GuestsFork, Heir::Restore, Heir::NewOwner, Heir::Child];
+    let expected = [
+        ("CFGRNC", "pool node arch labels priority allow iops bandwidth nic-bandwidth egress storage"),
+        ("--GRN-", "ip publish protect mac"),
+        ("--G-N-", "users expires expire-volumes public host"),
+        ("CF-RN-", "tags"),
+        ("CFGR--", "secret"),
+        (
+            "CFGRN-",
+            "image cpus memory disk restart grace ha affinity anti-affinity place firmware cdrom ssh-key check \
+             check-every check-timeout check-grace check-rise check-fall on-unhealthy snapshot-every snapshot-keep \
+             cpu-model hardware note nic display tpm secure-boot ejected boot-order disk-bus nic-model volume env cmd \
+             argv entrypoint user workdir pid1 mount after tree http idle reserve",
+        ),
+    ];
+    let (source, _) = TABLE.with_every_attribute();
+    for name in TABLE.names_set_in(&source) {
+        let (initials, _) = expected.iter().find(|(_, names)| names.split(' ').any(|known| known == name)).expect(name);
+        for (heir, initial) in heirs.into_iter().zip(initials.chars()) {
+            let is_kept = TABLE.names_set_in(&TABLE.inherited(&source, heir)).any(|kept| kept == name);
+            assert_eq!(is_kept, initial != '-', "{name} of {heir:?}");
+        }
+    }
+}
+
+fn edited(old: &VmSpec, line: &str) -> Result<VmSpec, Refusal> {
+    let mut edits = changes(line);
+    edits.parse_list_edits(&parse_line(line)?)?;
+    let mut printed = changes(&edits.to_string());
+    printed.parse_list_edits(&parse_line(&edits.to_string())?)?;
+    assert_eq!(printed.resolved(old), edits.resolved(old));
+    let new = old.with_changes(&edits.resolved(old)?);
+    new.check().map(|()| new)
+}
+
+#[test]
+fn every_list_can_be_edited() {
+    let (full, _) = TABLE.with_every_attribute();
+    let words = parse_line(&full.to_string()).unwrap();
+    for name in TABLE.settable_names().as_slice().iter().copied() {
+        let Some(text) = words.iter().find(|word| word.key == name).and_then(|word| word.value.as_ref()) else {
+            continue;
+        };
+        // A command line is one value, whose words may repeat.
+        if !TABLE.json_of(name, text).unwrap().unwrap().is_array() || ["argv", "entrypoint"].contains(&name) {
+            continue;
+        }
+        let value = quote(text);
+        let added = edited(&VmSpec::default(), &format!("{name}+={value}")).unwrap();
+        assert_eq!(added, spec(&format!("{name}={value}")));
+        assert_eq!(edited(&added, &format!("{name}+={value}")).unwrap(), added);
+        let emptied = edited(&added, &format!("{name}-={value}")).ok();
+        assert_eq!(emptied, (!["allow", "egress"].contains(&name)).then(VmSpec::default), "{name}");
+    }
+}
+
+#[test]
+fn an_edit_keeps_the_other_items() {
+    for (old, line, new) in [
+        ("env=B=1 env=C=1 env=D=1", "env+=C=2 env+=A=2 env-=D", "env=A=2 env=B=1 env=C=2"),
+        (
+            "mount=a:/a mount=b:/b mount=c:/c",
+            "mount-=a mount-=/b/ mount+=c:/c:ro mount+=d:/a",
+            "mount=c:/c:ro mount=d:/a",
+        ),
+        ("secret=A:a secret=B:b", "secret+=A:c secret-=B", "secret=A:c"),
+        ("tags=b,c,d", "tags+=a tags-=c,d", "tags=a,b"),
+        ("publish=80:80 publish=81:81", "publish-=80:80/tcp", "publish=81:81"),
+        ("egress=none", "egress+=a.example", "egress=a.example"),
+    ] {
+        assert_eq!(edited(&spec(old), line), Ok(spec(new)), "{line}");
+    }
+    let old = spec("mount=a:/a env=A=private env=B=1");
+    for line in ["mount+=b:/a", "mount-=b", "mount+=", "mount=a:/a mount+=b:/b", "cpus+=1", "name+=x"] {
+        assert!(edited(&old, line).is_err(), "{line}");
+    }
+    let dropped = changes("env=B=2 mount=b:/a").dropped_items(&old);
+    assert_eq!(dropped, [("env", vec!["A".to_owned()]), ("mount", vec!["a:/a".to_owned()])]);
 }
 
 #[test]

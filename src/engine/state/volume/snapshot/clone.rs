@@ -1,11 +1,12 @@
 //! Clones: new VMs whose disks are copied from a snapshot, on the node that has it.
 
 use super::verbs::take_temporary;
+use crate::attr_table::Heir;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
+use crate::rules::RULES_CALLS;
 use crate::scheduler::vm_placement::place;
-use crate::vm::create::admit_vm;
-use crate::vm::device::NicSpec;
+use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::vm::service::with_permitted_secrets;
 use crate::volume::location::check_storage;
@@ -62,7 +63,7 @@ fn create(
     name: Option<&str>,
     from: Option<(NodeId, SnapshotId)>,
 ) -> Result<Reply, Refusal> {
-    let spec = with_permitted_secrets(tx, tx.user(), spec_of_copy(&source.spec));
+    let spec = with_permitted_secrets(tx, tx.user(), spec_of_copy(&source.spec, Heir::Clone));
     let clone = draft(tx, source, name, &spec, from)?;
     let reply = Reply::Created(clone.id.0);
     store_vm(tx, clone, EventKind::Created);
@@ -70,22 +71,10 @@ fn create(
 }
 
 /// The MAC address, the UUID and the cloud-init instance derive from the new id.
-pub(super) fn spec_of_copy(spec: &VmSpec) -> VmSpec {
-    let mut serving = spec.serving.clone();
-    serving.public = None;
-    serving.hosts.clear();
-    VmSpec {
-        ip: None,
-        mac: None,
-        publish: Vec::new(),
-        serving,
-        protect: None,
-        expires_ms: None,
-        expire_volumes: None,
-        users: Vec::new(),
-        nics: spec.nics.iter().map(|nic| NicSpec { ip: None, ..nic.clone() }).collect(),
-        ..spec.clone()
-    }
+pub(super) fn spec_of_copy(source: &VmSpec, heir: Heir) -> VmSpec {
+    let mut spec = VmSpec::ATTRIBUTES.inherited(source, heir);
+    spec.nics.iter_mut().for_each(|nic| nic.ip = None);
+    spec
 }
 
 /// A stopped VM with a job that copies the snapshot. The caller stores it.
@@ -96,13 +85,18 @@ pub(super) fn draft(
     spec: &VmSpec,
     from: Option<(NodeId, SnapshotId)>,
 ) -> Result<Vm, Refusal> {
-    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, &tx.account())? };
+    // A restored disk is complete, and its image may have been lost with the site.
+    let has_whole_disk = from.is_some() && source.boot.is_some() && source.volume.is_self_contained;
+    let can_lack_image = has_whole_disk && spec.image == source.spec.image && tx.state.rules() >= RULES_CALLS;
+    let need = if can_lack_image { ImageNeed::Record } else { ImageNeed::Data };
+    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, &tx.account(), need)? };
     let Some((node, snapshot)) = from else { return Ok(clone) };
     check_storage(spec, source.volume.shared_storage.as_ref())?;
     if source.first_image.is_some() {
         clone.boot.clone_from(&source.boot);
         clone.first_image.clone_from(&source.first_image);
     }
+    clone.last_boot = source.volume.snapshot(snapshot).and_then(|snapshot| snapshot.last_boot.clone());
     clone.ssh_key_changes.clone_from(&source.ssh_key_changes);
     // The seed's boothook gives such an instance its own machine id.
     clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());

@@ -2,6 +2,7 @@
 
 use super::clone::{draft, spec_of_copy};
 use super::{Resume, ResumeCause, SavedMemory};
+use crate::attr_table::Heir;
 use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::named_hosts::drop_revoked_secrets;
@@ -78,7 +79,7 @@ pub(crate) fn fork(
 fn inherited_spec(source: &VmSpec, saved: &VmSpec) -> VmSpec {
     let mut spec = VmSpec { nics: saved.nics.clone(), ..source.clone() };
     VmSpec::ATTRIBUTES.copy_fixed_at_start(&mut spec, saved);
-    VmSpec { ha: source.ha, ..spec_of_copy(&spec) }
+    VmSpec { ha: source.ha, ..spec_of_copy(&spec, Heir::Fork) }
 }
 
 fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
@@ -127,7 +128,8 @@ impl Vm {
             SnapshotOrigin::User,
             tx.cx.now,
         );
-        self.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, ..snapshot });
+        let last_boot = self.last_boot.clone();
+        self.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, last_boot, ..snapshot });
         self.volume.last_snapshot_id = Some(id);
     }
 

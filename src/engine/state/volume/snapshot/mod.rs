@@ -27,6 +27,7 @@ pub(crate) use schedule::{check_schedule, rotate, snapshot_due};
 pub(crate) use verbs::{remove, revert, take, take_temporary};
 
 use crate::support::keyword_enum::words;
+use crate::vm::LastBoot;
 use crate::{SnapshotId, Vm, Volume};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
@@ -96,6 +97,11 @@ pub struct Snapshot {
     pub base_of: Option<crate::PlanId>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub memory: Option<Arc<SavedMemory>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub last_boot: Option<Arc<LastBoot>>,
+    /// The current or last revert to it has `with-image=yes`.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub reverts_image: bool,
 }
 
 impl Snapshot {
@@ -121,6 +127,8 @@ impl Snapshot {
             was_damaged: false,
             base_of: None,
             memory: None,
+            last_boot: None,
+            reverts_image: false,
         }
     }
 

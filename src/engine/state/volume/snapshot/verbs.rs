@@ -69,18 +69,24 @@ pub(super) fn begin(
     let (number, default_name) = vm.volume.next_snapshot_number(prefix);
     let name = name.unwrap_or(&default_name);
     let snapshot = Snapshot::new(id, number, name, vm.spec.disk_bytes.unwrap_or_default(), origin, tx.cx.now);
-    vm.volume.snapshots.push(Snapshot { is_temporary, ..snapshot });
+    let last_boot = vm.last_boot_for_snapshot(tx.state);
+    vm.volume.snapshots.push(Snapshot { is_temporary, last_boot, ..snapshot });
     vm.operations.last.disk_job_error = None;
     vm.operations.begin(Work::Disk(DiskJob::Take(id)));
     Ok((id, DiskJobEvent::Taking.with(name)))
 }
 
 /// Starts to revert the disk. The guest runs on until its node has prepared the new contents.
-pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str, with_image: bool) -> Result<VmTransition, Refusal> {
     let id = vm.lasting_snapshot(name)?;
     admit(tx.state, vm, OperationKind::Revert)?;
     tx.state.volumes.attached_to(vm).try_for_each(|volume| volume.check_usable())?;
-    check_memory_revert(tx.state, vm, vm.snapshot_named(name)?)?;
+    let snapshot = vm.snapshot_named(name)?;
+    let spec = if with_image { vm.spec_with_image_of(tx, snapshot)?.into() } else { vm.spec.clone() };
+    check_memory_revert(tx.state, &Vm { spec, ..vm.clone() }, snapshot)?;
+    if let Some(snapshot) = vm.volume.snapshot_mut(id) {
+        snapshot.reverts_image = with_image;
+    }
     if vm.is_active() && !tx.moment().has_volumes {
         vm.kill_for_revert();
     }
