@@ -10,7 +10,8 @@
 //! Partition 2 has the overlay's `upper` and `work`, and in `first` the SHA-256 of this image. Each image that
 //! `set image=` has added has `disk`, `upper` and `work` in `systems/SHA256`. The file `current` names the one to boot;
 //! if it is empty or missing, that is partition 1. Likewise, `steady` names the last one whose entry point has lasted,
-//! and `restored` the one that came from a backup without its image.
+//! and `restored` the one that came from a backup without its image. Beside each `upper`, the file `mounted` lists
+//! the directories that had a volume at that system's last boot.
 
 use std::fs::File;
 use std::io;

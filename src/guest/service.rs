@@ -31,6 +31,8 @@ pub struct Settings {
     pub secret_files: Vec<(String, Vec<u8>)>,
     /// The image's `VOLUME`s that have no mount.
     pub unmounted: Vec<String>,
+    /// The directories that had a volume at the last boot.
+    pub last_mounted: Vec<String>,
     /// The SHA-256 of the image that the disk was made from.
     pub first_system: String,
     /// The SHA-256 of the image to run. None keeps the one that the disk has.
@@ -51,6 +53,7 @@ impl Settings {
         own.extend(self.system.clone().map(|system| ("system", system)));
         own.extend(self.is_pid1.map(|is_pid1| ("pid1", is_pid1.to_string())));
         own.extend(self.unmounted.iter().map(|path| ("unmounted", path.clone())));
+        own.extend(self.last_mounted.iter().map(|path| ("last-mounted", path.clone())));
         for Mount { serial, path, is_read_only } in &self.mounts {
             own.push((if *is_read_only { "mount-ro" } else { "mount" }, format!("{serial}:{path}")));
         }
@@ -68,6 +71,7 @@ impl Settings {
                 "system" => settings.system = Some(value.to_owned()),
                 "pid1" => settings.is_pid1 = value.parse().ok(),
                 "unmounted" => settings.unmounted.push(value.to_owned()),
+                "last-mounted" => settings.last_mounted.push(value.to_owned()),
                 "mount" | "mount-ro" => {
                     let (serial, path) = value.split_once(':')?;
                     let is_read_only = key == "mount-ro";
@@ -189,6 +193,7 @@ mod tests {
                 mounts: vec![Mount { serial: "data".into(), path: text.clone(), is_read_only: flag }],
                 secret_files: vec![("KEY".into(), contents)],
                 unmounted: vec![text.clone()],
+                last_mounted: vec![text.clone()],
                 first_system: "a".into(),
                 system: Some("b".into()),
             };

@@ -1,6 +1,7 @@
 //! A guest whose root is a container image. guest-image/container mounts that root.
 
 mod entry_point;
+mod first_files;
 mod host;
 pub(super) mod pid1;
 mod prepare;

@@ -9,6 +9,7 @@ use blixard_guest::container::SECRETS_DIR;
 use blixard_guest::service::{Message, Settings};
 use rustix::mount::{MountFlags, mount};
 
+use super::first_files::FirstFiles;
 use super::host::{Host, is_lost};
 use super::{SETTINGS_FILE, systems, volumes, with_context};
 
@@ -35,7 +36,9 @@ fn attempt(host: &mut Host) -> io::Result<Settings> {
 
     // The rest needs no host, so it is never repeated. A directory is mounted before those in it.
     settings.mounts.sort_by(|a, b| a.path.cmp(&b.path));
-    volumes::mount_all(&settings.mounts)?;
+    let first_files = FirstFiles::read(&settings)?;
+    volumes::mount_all(&settings.mounts, &first_files)?;
+    first_files.record(&settings);
     write_secrets(&settings.secret_files).map_err(with_context(format!("cannot write {SECRETS_DIR}")))?;
     fs::write(SETTINGS_FILE, text)?;
     Ok(settings)

@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use blixard_guest::service::{Message, RESTORED_SYSTEM, Settings};
 use rustix::system::{RebootCommand, reboot};
@@ -16,6 +16,21 @@ const CHANGES_DIR: &str = "/.blixard/private/changes";
 const STEADY: &str = "steady";
 /// Like `current`, for the system that init has mounted.
 const BOOTED_FILE: &str = "/.blixard/private/system";
+
+pub(super) struct System {
+    /// The parent of its `upper`.
+    pub(super) dir: PathBuf,
+    pub(super) image_device: &'static str,
+}
+
+/// The system that guest-image/container has mounted.
+pub(super) fn booted() -> io::Result<System> {
+    let name = read_name(Path::new(BOOTED_FILE))?;
+    if name.is_empty() {
+        return Ok(System { dir: CHANGES_DIR.into(), image_device: "/dev/vda1" });
+    }
+    Ok(System { dir: Path::new(CHANGES_DIR).join("systems").join(name), image_device: "/dev/loop0" })
+}
 
 /// Reboots into the wanted system, unless it runs.
 pub(super) fn select(host: &mut Host, settings: &Settings) -> io::Result<()> {
@@ -116,7 +131,7 @@ fn default_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
 }
 
 /// Writes a file atomically.
-fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn replace(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let partial = path.with_extension("new");
     let mut file = File::create(&partial)?;
     if let Err(error) = write(&mut file).and_then(|()| file.sync_all()) {

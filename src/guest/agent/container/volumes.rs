@@ -8,7 +8,6 @@ use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use blixard_guest::service::{BLOCK_BYTES, Message, Mount, UNFILLED_MARKER};
@@ -17,8 +16,9 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, syncfs};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount, mount_move, mount_remount};
 
+use super::first_files::FirstFiles;
 use super::host::Host;
-use super::{BUSYBOX, PRIVATE_DIR, with_context};
+use super::{PRIVATE_DIR, with_context};
 use crate::disks;
 use crate::file_system::grow_ext4;
 use crate::subprocess::say;
@@ -100,14 +100,14 @@ fn is_zero(data: &[u8]) -> bool {
     all == 0 && rest.iter().all(|byte| *byte == 0)
 }
 
-pub(super) fn mount_all(mounts: &[Mount]) -> io::Result<()> {
+pub(super) fn mount_all(mounts: &[Mount], first_files: &FirstFiles) -> io::Result<()> {
     let staging = |mount: &Mount| Path::new(PRIVATE_DIR).join("volumes").join(&mount.serial);
     // All are filled first, because one may hide the image's files for another.
     for mount in mounts {
         fs::create_dir_all(&mount.path).map_err(failed(mount))?;
     }
     for mount in mounts {
-        stage(mount, &staging(mount)).map_err(failed(mount))?;
+        stage(mount, &staging(mount), first_files).map_err(failed(mount))?;
     }
     for mount in mounts {
         let moved = fs::create_dir_all(&mount.path).and_then(|()| Ok(mount_move(staging(mount), &mount.path)?));
@@ -116,7 +116,7 @@ pub(super) fn mount_all(mounts: &[Mount]) -> io::Result<()> {
     Ok(())
 }
 
-fn stage(volume: &Mount, root: &Path) -> io::Result<()> {
+fn stage(volume: &Mount, root: &Path, first_files: &FirstFiles) -> io::Result<()> {
     let flags = if volume.is_read_only { MountFlags::RDONLY } else { MountFlags::empty() };
     fs::create_dir_all(root)?;
     mount(device(volume)?, root, "ext4", flags, c"noinit_itable,discard").map_err(|error| match error {
@@ -127,7 +127,7 @@ fn stage(volume: &Mount, root: &Path) -> io::Result<()> {
         mount_remount(root, MountFlags::empty(), "")?;
         // The copy may have failed for lack of space before.
         grow(&device(volume)?, root)?;
-        fill(root, Path::new(&volume.path))?;
+        fill(root, Path::new(&volume.path), first_files)?;
         mount_remount(root, flags, "")?;
     } else if fs::read_dir(root)?.nth(1).is_none() {
         // initdb refuses a directory that is not empty. This fails if fsck has put anything there.
@@ -136,15 +136,11 @@ fn stage(volume: &Mount, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a new file system the files, the owner and the mode of the directory that it will hide.
-fn fill(root: &Path, source: &Path) -> io::Result<()> {
+/// Gives a new file system its first files, and the owner and the mode of the directory that it will hide.
+fn fill(root: &Path, hidden: &Path, first_files: &FirstFiles) -> io::Result<()> {
     let _removed_before = fs::remove_dir(root.join("lost+found"));
-    let copy = Command::new(BUSYBOX).args(["cp", "-af"]).arg(source.join(".")).arg(root).output()?;
-    if !copy.status.success() {
-        let errors = String::from_utf8_lossy(&copy.stderr);
-        return Err(io::Error::other(errors.lines().next().unwrap_or("cannot copy the image's files")));
-    }
-    let model = fs::metadata(source)?;
+    first_files.copy_to(root, hidden)?;
+    let model = fs::metadata(hidden)?;
     chown(root, Some(model.uid()), Some(model.gid()))?;
     fs::set_permissions(root, model.permissions())?;
     let dir = File::open(root)?;

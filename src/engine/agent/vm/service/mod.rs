@@ -171,6 +171,7 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         mounts: mounts.collect(),
         secret_files: environment.files,
         unmounted: state.unmounted_volumes(spec),
+        last_mounted: vm.last_mounted().to_vec(),
         first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
         system: wanted_system(state, vm),
     }
