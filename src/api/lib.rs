@@ -5,4 +5,5 @@
 pub mod call;
 pub mod errno;
 pub mod lines;
+pub mod report;
 pub mod view;

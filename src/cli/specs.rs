@@ -1,8 +1,9 @@
 //! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
 
+use blixard_api::report::WARNING_PREFIX;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
-use blixard_command::output::{confirm, print};
+use blixard_command::output::{confirm, is_interactive, print};
 use blixard_command::text::cat;
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
@@ -38,7 +39,7 @@ pub struct SpecFile {
 pub struct Apply {
     #[command(flatten)]
     spec: SpecFile,
-    /// Prune without asking
+    /// Do not ask before pruning, or after a warning
     #[arg(short, long)]
     yes: bool,
 }
@@ -116,22 +117,32 @@ impl Apply {
     pub(super) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         let text = self.spec.read()?;
         let file = open_apply(client).await?;
-        if self.spec.prune && !self.yes {
+        if !self.yes && (self.spec.prune || is_interactive()) {
             let report = self.spec.send(&file, &text, "diff").await?;
-            let deletions = String::from_iter(report.split_inclusive('\n').filter(|line| line.starts_with("delete ")));
-            match io::stdin().is_terminal() {
-                _ if deletions.is_empty() => {}
-                true => confirm(&format!("This cannot be undone:\n{deletions}Apply?"))?,
-                false => {
-                    return Err(Failure::Object(format!(
-                        "nothing was changed; add --yes to confirm these:\n{}",
-                        deletions.trim_end()
-                    )));
-                }
-            }
+            confirm_warnings(&report)?;
+            confirm_deletions(&report)?;
         }
         print(self.spec.send(&file, &text, "apply").await?.as_bytes())
     }
+}
+
+fn confirm_warnings(report: &str) -> Result<(), Failure> {
+    let warnings = String::from_iter(report.split_inclusive('\n').filter_map(|line| line.strip_prefix(WARNING_PREFIX)));
+    if warnings.is_empty() || !is_interactive() {
+        return Ok(());
+    }
+    confirm(&format!("{warnings}Apply all the same?"))
+}
+
+fn confirm_deletions(report: &str) -> Result<(), Failure> {
+    let deletions = String::from_iter(report.split_inclusive('\n').filter(|line| line.starts_with("delete ")));
+    if deletions.is_empty() {
+        return Ok(());
+    }
+    if io::stdin().is_terminal() {
+        return confirm(&format!("This cannot be undone:\n{deletions}Apply?"));
+    }
+    Err(Failure::Object(format!("nothing was changed; add --yes to confirm these:\n{}", deletions.trim_end())))
 }
 
 async fn open_apply(client: &Cluster) -> Result<ClientFile, Failure> {

@@ -29,6 +29,11 @@ $ entries() { { echo from=1 >&0; cat; } <> "$OLDPWD/log" | grep -c user=root; };
 $ sed -i s/1024M/1G/ lab.blx; blixard apply lab.blx; blixard apply first.blx; echo $((before > 0 && $(entries) == before))
 ...the set lab can still prune objects of this file...
 1
+# A second file with the same name in it warns, and a terminal asks.
+$ printf '%s\n' 'set name=shop' 'vm name=old image=tiny' > shop.blx; blixard diff shop.blx | sed -n 's/^# warning: //p'
+vm old belongs to the set lab...
+$ echo n | script -qec 'blixard apply shop.blx' /dev/null | grep -o 'not confirmed'
+not confirmed
 # One bad line stops the whole file, also if only the cluster's state makes it bad.
 $ try() { printf '%s\n' 'vm name=fresh image=tiny' "$1" | blixard apply -; }
 $ try 'vm name=bad image=tiny memroy=1G'

@@ -38,6 +38,8 @@ pub(super) struct Commands {
     /// These give up what the object will not keep, and run if its other commands are refused. Two objects may each
     /// want what the other has. They may fail.
     pub(super) releases: Vec<Command>,
+    /// They are reported even if the line changes nothing.
+    pub(super) warnings: Vec<String>,
 }
 
 impl From<Command> for Commands {

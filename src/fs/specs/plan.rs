@@ -7,6 +7,7 @@ use super::document::Document;
 use super::kinds::{KINDS, Kind};
 use super::line::{Commands, Line, refused_at};
 use crate::core::handles::OpenContext;
+use blixard_api::report::WARNING_PREFIX;
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State, storage};
 use blixard_text::{Refusal, escaped};
@@ -62,10 +63,11 @@ impl Plan {
         // Comparing every object is slow, and finds nothing in a plan without steps.
         let has_changes = !planner.plan.steps.is_empty();
         let mut other_sets = BTreeSet::new();
-        for Item { kind, line, .. } in items {
+        for Item { kind, line, commands } in items {
             if has_changes {
                 planner.describe(kind, &line.name);
             }
+            commands.warnings.iter().for_each(|warning| planner.warn(warning));
             if planner.set.is_none() {
                 other_sets.extend(set_of(&planner.after, kind, &line.name).map(str::to_owned));
             }
@@ -165,6 +167,10 @@ impl<'a> Planner<'a> {
         self.plan.report.extend([&escaped(line), "\n"]);
     }
 
+    fn warn(&mut self, warning: &str) {
+        self.say(&format!("{WARNING_PREFIX}{warning}"));
+    }
+
     /// Adds the commands to the plan if they change the line's object.
     fn run(&mut self, item: &Item<'_>, commands: &[Command]) -> Result<(), Refusal> {
         let Item { kind, line, .. } = item;
@@ -209,6 +215,12 @@ impl<'a> Planner<'a> {
     fn describe(&mut self, kind: &Kind, name: &str) {
         let Some(text) = self.change_since(&self.before, kind, name) else { return };
         self.say(&text);
+        if let Some(other) = set_of(&self.before, kind, name)
+            && self.set.as_deref().is_some_and(|own| own != other)
+        {
+            let kind = kind.word();
+            self.warn(&format!("{kind} {name} belongs to the set {other}; for a second {kind}, choose another name"));
+        }
         if let Some(image) =
             replaced_image(&self.before, &self.after, name).filter(|_| kind.table.entity == ObjectKind::Vm)
         {

@@ -14,6 +14,12 @@ pub(super) fn print(state: &State, id: u64) -> Option<String> {
     // Without it, a new VM would get the latest.
     spec.hardware.get_or_insert(0);
     spec.volumes = state.volumes.attached_to(vm).map(|volume| volume.name.to_string()).collect();
+    for mount in &mut spec.service.mounts {
+        // For a new VM, the serial would name another volume, or none.
+        if let Some(volume) = state.volume_of_mount(vm, mount).filter(|volume| !vm.has_serial(&volume.name)) {
+            mount.volume = volume.name.to_string();
+        }
+    }
     let mut line = format!("{spec} owner={}", quote(&vm.owner));
     for plug in &vm.plugs {
         let volume = plug.volume().and_then(|id| state.volumes.get(id));
@@ -31,6 +37,9 @@ pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Comm
     let Command::VmNew { mut spec, .. } = new else { return unexpected(&new) };
     let mut commands = Commands { claims: claims(&spec), ..Commands::default() };
     if let Some(old) = request.state.vms.named(&line.name) {
+        let mounts = spec.service.mounts.iter();
+        commands.warnings = mounts.filter_map(|mount| request.state.ambiguous_mount(old, mount)).collect();
+        use_serials(request.state, old, &mut spec);
         keep_equivalents(request.state, old, &mut spec);
         commands.is_unchanged = request.state.is_as_declared(&request.caller.user, old, &spec, line.value("owner"));
         commands.releases = releases(old, Some(&spec));
@@ -38,6 +47,15 @@ pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Comm
     let owner = line.value("owner").map(str::to_owned);
     commands.first = vec![Command::Declare(Declaration::Vm { name: line.name.clone(), owner, spec: spec.into() })];
     Ok(commands)
+}
+
+/// The VM knows an attached volume by its serial, where an exported line has its name.
+fn use_serials(state: &State, vm: &Vm, new: &mut VmSpec) {
+    for mount in new.service.mounts.iter_mut().filter(|mount| !vm.has_serial(&mount.volume)) {
+        if let Some(plug) = state.volumes.named(&mount.volume).and_then(|volume| vm.plug_of(volume.id)) {
+            plug.name().clone_into(&mut mount.volume);
+        }
+    }
 }
 
 /// Removes differences that mean nothing, but would be reported or ask for a restart.

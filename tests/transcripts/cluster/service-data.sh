@@ -31,5 +31,11 @@ $ blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; blixard start db --ready;
 db ready
 1 row old sesame-4711 1
 [exit 1]
-$ value vms/db mounts; clean_up
+$ value vms/db mounts
 data-...:/data
+
+# The old spec file names another volume than the VM uses. An exported line names the right one.
+$ sed 's/ volume=data//' $SCRATCH/spec | blixard diff - | sed -n 's/^# warning: //p'; blixard export db | tee $SCRATCH/db | grep -o 'mount=[^ ]*'; blixard diff $SCRATCH/db
+mount=data:/data of db uses volume 'data-...', which has that serial, and not volume 'data'
+mount=data-...:/data
+$ clean_up
