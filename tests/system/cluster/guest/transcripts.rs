@@ -125,6 +125,11 @@ fn the_data_of_a_service_outlasts_its_image() {
 }
 
 #[test]
+fn a_service_is_stopped_changed_and_rolled_back() {
+    run(local, 1, "services service-changes");
+}
+
+#[test]
 fn the_commands_of_the_how_tos_work() {
     run(local, 2, "how-tos");
 }
@@ -272,6 +277,11 @@ mod soak {
         #[test]
         fn faults_are_reported_and_lose_nothing() {
             run(local, 1, "services service-faults");
+        }
+
+        #[test]
+        fn a_service_is_cloned_after_the_loss_of_its_site() {
+            run(local, 1, "services service-recovery");
         }
 
         #[test]
