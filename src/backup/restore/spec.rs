@@ -4,8 +4,7 @@ use crate::manifest::Manifest;
 use crate::note;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_engine_state::VmSpec;
-use blixard_engine_state::attr_table::Heir;
+use blixard_engine_state::backup::is_dropped_by_restore;
 use blixard_text::{attrs, name};
 use serde::de::IgnoredAny;
 
@@ -59,7 +58,7 @@ impl RestoreSpec {
 
     /// Leaves out the saved attributes that no restored VM inherits, and those that name a missing object.
     pub(super) async fn drop_unusable(&mut self, client: &Cluster) -> Result<(), Failure> {
-        for (key, value) in self.saved.extract_if(.., |(key, _)| VmSpec::ATTRIBUTES.is_dropped(key, Heir::Restore)) {
+        for (key, value) in self.saved.extract_if(.., |(key, _)| is_dropped_by_restore(key)) {
             let was_off = matches!(&*value, "no" | "0s");
             if !was_off {
                 note(format!("{key}={value} is left out; give it to have it again"));

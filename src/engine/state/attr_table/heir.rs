@@ -4,7 +4,7 @@ use super::{Attribute, Table};
 
 /// An object that takes its attributes from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heir {
+pub(crate) enum Heir {
     Clone,
     Fork,
     /// A fork that a guest has asked for. It also lacks all that a fork lacks.
@@ -34,7 +34,7 @@ impl<S, C> Attribute<S, C> {
 
 impl<S: Default + Clone, C: Default> Table<S, C> {
     /// Whether the heir lacks this attribute of its source.
-    pub fn is_dropped(&self, name: &str, heir: Heir) -> bool {
+    pub(crate) fn is_dropped(&self, name: &str, heir: Heir) -> bool {
         self.0.iter().any(|row| row.name == name && !row.passes_to(heir))
     }
 

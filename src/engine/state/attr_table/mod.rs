@@ -21,7 +21,7 @@ pub(crate) mod testing;
 pub(crate) use declare::{settable, spec_and_changes, spec_struct};
 pub use docs::AttributeDoc;
 pub(crate) use field::{Binding, Field, Resolved, bind};
-pub use heir::Heir;
+pub(crate) use heir::Heir;
 pub(crate) use optional::{Given, Optional, OrEmpty};
 pub(crate) use row::{Attribute, Storage, row};
 

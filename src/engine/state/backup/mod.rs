@@ -13,9 +13,10 @@ mod spec;
 pub use apply::{PlanReport, PlanVerb, WARNINGS_MAX};
 pub use spec::{PlanChanges, PlanSpec};
 
+use crate::attr_table::Heir;
 use crate::job::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
-use crate::{ActualState, NamedVolume, PlanId, State, Vm};
+use crate::{ActualState, NamedVolume, PlanId, State, Vm, VmSpec};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -27,6 +28,11 @@ use std::sync::Arc;
 pub const RESTORED_CONTAINER: &str = "restored-container";
 /// How long a run may wait for its node, or last beyond its timeout, before it is overdue.
 const OVERDUE_MS: u64 = 3_600_000;
+
+/// Whether a new VM from a backup lacks this saved attribute.
+pub fn is_dropped_by_restore(attribute: &str) -> bool {
+    VmSpec::ATTRIBUTES.is_dropped(attribute, Heir::Restore)
+}
 
 words!(
     Task: "task" {
