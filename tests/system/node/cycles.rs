@@ -124,7 +124,8 @@ fn simulated_vms_leave_nothing_behind() {
 
 #[test]
 fn qemu_vms_leave_nothing_behind() {
-    assert_steady(Node::qemu(), &Plan { vms: 1, warm_up: 2, cycles: 5, growth_bytes_max: 8 * MIB });
+    // The third start creates the file for the logs of older starts.
+    assert_steady(Node::qemu(), &Plan { vms: 1, warm_up: 3, cycles: 5, growth_bytes_max: 8 * MIB });
 }
 
 mod soak {
