@@ -8,11 +8,12 @@ export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
 if [ "$(id -u)" = 0 ]; then export BLIXARD_NO_SKIP=1; fi
 SIMULATOR=$TARGET/debug/examples/sim
 TEST_BINARIES=$TARGET/test-binaries.json
-# ./test all leaves these to ./soak slowest, to keep CI within an hour.
+# ./test all leaves these to ./soak slowest, to shorten CI.
 SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::systemd::/)
     | test(a_busy_guest_migrates_ten_times) | test(forks_share_a_past) | test(the_commands_of_the_how_tos_work)
     | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/)
-    | test(a_boot_gets_the_nodes_agent))'
+    | test(a_boot_gets_the_nodes_agent) | test(a_guest_on_ceph_fails_over) | test(a_vm_keeps_its_names_and_its_key)
+    | test(container_images_run_as_jobs_and_vms) | test(three_disks_keep_their_bytes))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 
