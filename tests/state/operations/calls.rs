@@ -293,7 +293,8 @@ proptest! {
         let warm = || "warm".to_owned();
         let verbs = [
             VmVerb::Start, VmVerb::Restart, VmVerb::Suspend, VmVerb::Kill, VmVerb::Stop { grace_ms: None }, SHUT_DOWN,
-            FORCE_DELETE, SNAPSHOT, VmVerb::Revert { name: warm(), with_image: false }, VmVerb::RemoveSnapshot { name: warm() },
+            FORCE_DELETE, SNAPSHOT, VmVerb::Revert { name: warm(), with_image: false },
+            VmVerb::RemoveSnapshot { name: warm() },
             VmVerb::CloneCurrent { name: None }, fork(true), attach("a"), detach("a"),
         ];
         let mut cluster = asleep_with_volume();

@@ -116,7 +116,7 @@ impl Vm {
                 return Ok(VmSpec::clone(&self.spec));
             }
             return Err(Refusal::invalid(format!(
-                "invalid with-image=yes: snapshot '{}' has no record of its image; set image= first, and leave this out",
+                "invalid with-image=yes: snapshot '{}' has no record of its image; set image=, and leave this out",
                 snapshot.name
             )));
         };

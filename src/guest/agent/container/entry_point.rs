@@ -68,7 +68,8 @@ impl EntryPoint {
         let status = tokio::select! {
             status = show_output_during(&mut self.output, self.processes.wait_for(main)) => status,
             _ = stop => {
-                show_output_during(&mut self.output, self.processes.stop(main, self.stop_signal, rustix::fs::sync)).await;
+                let stopped = self.processes.stop(main, self.stop_signal, rustix::fs::sync);
+                show_output_during(&mut self.output, stopped).await;
                 return Ok(());
             }
         };

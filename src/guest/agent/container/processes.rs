@@ -165,7 +165,8 @@ mod tests {
     use std::process::Stdio;
 
     /// Prints each signal, and takes a moment to save its data.
-    const SERVICE: &str = r#"$| = 1; $SIG{$_} = sub { print "$_[0] "; $stops = 1 } for qw(TERM INT QUIT WINCH); print "up\n";
+    const SERVICE: &str = r#"$| = 1; $SIG{$_} = sub { print "$_[0] "; $stops = 1 } for qw(TERM INT QUIT WINCH);
+        print "up\n";
         select undef, undef, undef, 0.05 until $stops; select undef, undef, undef, 0.1; print "saved""#;
 
     #[tokio::test]
