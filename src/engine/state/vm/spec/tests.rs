@@ -3,7 +3,7 @@
 use super::*;
 use crate::attr_table::Heir;
 use crate::attr_table::testing::SSH_KEY;
-use blixard_text::attrs::parse_line;
+use blixard_text::attrs::{parse_line, parse_words};
 use serde_json::json;
 
 const TABLE: Table<VmSpec, SpecChanges> = VmSpec::ATTRIBUTES;
@@ -78,8 +78,11 @@ fn each_heir_gets_its_attributes() {
 fn edited(old: &VmSpec, line: &str) -> Result<VmSpec, Refusal> {
     let mut edits = changes(line);
     edits.parse_list_edits(&parse_line(line)?)?;
-    let mut printed = changes(&edits.to_string());
-    printed.parse_list_edits(&parse_line(&edits.to_string())?)?;
+    // The audit trail has a word for each removal, which a line may not repeat for a list with commas.
+    let words = parse_words(&edits.to_string())?;
+    let mut printed = SpecChanges::default();
+    TABLE.parse_given(&mut printed, &words)?;
+    printed.parse_list_edits(&words)?;
     assert_eq!(printed.resolved(old), edits.resolved(old));
     let new = old.with_changes(&edits.resolved(old)?);
     new.check().map(|()| new)
