@@ -15,8 +15,8 @@ enum Trait {
     Writable,
     /// Its guest keeps its locks to itself.
     WritableWithoutLocks,
-    /// Its guest lets a program copy a file onto itself through a second path.
-    InOldVm(String),
+    /// Except for a command's share in a current guest, which covers any second path with itself.
+    InVm(String),
     /// All processes of the VM see it, at another path than this machine's.
     ElsewhereInVm(String),
 }
@@ -31,8 +31,8 @@ pub struct Neighbours {
 impl Neighbours {
     pub fn announce(dir: &Path, mount: &MountSpec, vm: &str, guest: Version) -> Neighbours {
         let mut traits = Vec::new();
-        if guest == Version::One {
-            traits.push(Trait::InOldVm(vm.to_owned()));
+        if !mount.is_private || guest == Version::One {
+            traits.push(Trait::InVm(vm.to_owned()));
         }
         if mount.path != dir {
             traits.push(Trait::ElsewhereInVm(vm.to_owned()));
@@ -58,7 +58,7 @@ impl Neighbours {
 
     /// True if the guest has some files at two paths, which its programs treat as different files.
     pub fn has_second_path(&self) -> bool {
-        self.is_paired(&Trait::InOldVm(self.vm.clone()), &Trait::ElsewhereInVm(self.vm.clone()))
+        self.is_paired(&Trait::InVm(self.vm.clone()), &Trait::ElsewhereInVm(self.vm.clone()))
     }
 
     /// True if this share has one of the traits, and an overlapping share has the other.
@@ -104,7 +104,7 @@ mod tests {
             let dir = top.path().join(name);
             std::fs::create_dir_all(&dir).unwrap();
             let mount = MountSpec { path: path.map_or(dir.clone().into(), Into::into), ..MountSpec::default() };
-            Neighbours::announce(&dir, &mount, vm, One)
+            Neighbours::announce(&dir, &mount, vm, Two)
         };
         let share = announce("app/site", "1", Some("/www"));
         for (name, vm, expected) in

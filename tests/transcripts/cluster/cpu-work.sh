@@ -84,8 +84,8 @@ page
 logo
 [exit 1 1 0]
 
-# Neither can any program through two shares.
-$ blixard share site dev:/www -u 33 >$SCRATCH/inner & share=$!; blixard share . dev:/app >$SCRATCH/outer & first=$!; eventually grep ready $SCRATCH/inner; eventually grep ready $SCRATCH/outer
+# Neither can cp or mv through two shares.
+$ blixard share site dev:/www -u 33 >$SCRATCH/inner 2>&1 & share=$!; blixard share . dev:/app >$SCRATCH/outer 2>&1 & first=$!; eventually grep ready $SCRATCH/inner; eventually grep ready $SCRATCH/outer
 $ for line in 'cp /app/site/index /www' 'mv /www/index /app/site'; do fails blixard exec dev -- sh -c "$line"; done; cat site/index; kill $share $first; wait $share $first
 cp: ...busy
 mv: ...busy

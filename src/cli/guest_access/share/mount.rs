@@ -24,9 +24,9 @@ const REASON_CHARS_MAX: usize = 500;
 
 const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
     because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
-const SECOND_PATH: &str = "another share has some of these files at a second path in this VM, whose agent is too old \
-    to keep cp and mv from destroying a file that they copy from one path to the other; restart the VM on an upgraded \
-    node";
+pub(super) const SECOND_PATH: &str = "another share has some of these files at a second path in this VM; programs \
+    cannot tell, and some destroy a file that they copy from one path to the other; one share with a symbolic link \
+    or 'mount --bind' in the guest is safe";
 
 /// Dropping it cuts the connection.
 pub(super) struct Mount {
