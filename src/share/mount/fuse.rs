@@ -70,6 +70,7 @@ impl Filesystem for Frontend {
         if let Some(local) = self.names.local_on(id.0) {
             return local.redirect(reply);
         }
+        self.names.record_stat(caller, id.0);
         match self.names.entry(id.0) {
             Ok(entry) => self.replies.attributes(caller.request_id(), &entry),
             Err(errno) => reply.error(errno),
@@ -184,7 +185,7 @@ impl Filesystem for Frontend {
         if self.own_mount.is_caller(caller.pid()) {
             return reply_empty(self.names.staging.confirm(), reply);
         }
-        self.names.rename(place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
+        self.names.rename(caller, place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
     }
 
     fn create(

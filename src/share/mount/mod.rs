@@ -18,6 +18,7 @@ mod replies;
 mod seal;
 mod self_copy;
 mod staging;
+mod stat_log;
 mod system_call;
 
 use std::ffi::CString;
@@ -66,6 +67,8 @@ pub struct Share {
     input: Option<BufReader<File>>,
     own_mount: Arc<OwnMount>,
     mount_point: Option<MountPoint>,
+    /// None for a command's share, which covers any second path to its files.
+    self_copy: Option<Arc<SelfCopyGuard>>,
     /// The guest's programs expect the share to return.
     is_lost: bool,
 }
@@ -79,7 +82,7 @@ impl Share {
         };
         let link = Arc::new(Link::new(output, root, version));
         let own_mount = Arc::new(OwnMount::new(link.clone()));
-        Ok(Share { spec, link, input: Some(input), own_mount, mount_point: None, is_lost: false })
+        Ok(Share { spec, link, input: Some(input), own_mount, mount_point: None, self_copy: None, is_lost: false })
     }
 
     /// All files appear to have the uid and gid of `owner`.
@@ -98,11 +101,11 @@ impl Share {
         ))?;
         let source = self.spec.extras.origin.as_deref().unwrap_or("blixard");
         rustix::mount::mount(source, &path, FS_TYPE, MOUNT_FLAGS, options.as_c_str())?;
-        let mut self_copy = None;
         if !self.spec.is_private && self.spec.extras.origin.is_some() {
-            self_copy = Some(SelfCopyGuard::new(proc.clone(), &path)?);
+            let guard = self.self_copy.insert(Arc::new(SelfCopyGuard::new(proc.clone(), &path)?)).clone();
+            self.end_after(move || guard.stats.serve())?;
         }
-        let files = self.start_file_system(device, owner, local.clone(), self_copy)?;
+        let files = self.start_file_system(device, owner, local.clone())?;
         self.own_mount.attach(&path)?;
         if self.spec.is_read_only {
             rustix::mount::mount_remount(&path, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
@@ -114,7 +117,7 @@ impl Share {
             directory.create(|| ()).map_err(failed)?;
         }
         if !self.spec.is_private {
-            self.end_when_unmounted(path)?;
+            self.follow_mount_table(path)?;
         } else if let Some(origin) = &self.spec.extras.origin {
             self.keep_aliases(Aliases::new(&proc, origin, &path)?)?;
         }
@@ -149,7 +152,6 @@ impl Share {
         device: File,
         owner: (u32, u32),
         local: Vec<Arc<LocalDirectory>>,
-        self_copy: Option<SelfCopyGuard>,
     ) -> io::Result<Arc<Files>> {
         let own_mount = self.own_mount.clone();
         let (files, hold_slow_readers) = Files::new(self.link.clone());
@@ -167,7 +169,7 @@ impl Share {
             staging: staging.clone(),
             pins,
             local,
-            self_copy,
+            self_copy: self.self_copy.clone(),
             listings: Mutex::default(),
         };
         let kernel = Arc::new(OnceLock::new());
@@ -186,11 +188,17 @@ impl Share {
         Ok(files)
     }
 
-    /// This process's own mount keeps the file system alive, so the kernel does not end the session.
-    fn end_when_unmounted(&self, path: PathBuf) -> io::Result<()> {
+    /// Ends the share at its unmount. This process's own mount keeps the file system alive, so the kernel does not.
+    fn follow_mount_table(&self, path: PathBuf) -> io::Result<()> {
         let table = File::open("/proc/self/mountinfo")?;
+        let self_copy = self.self_copy.clone();
         self.spawn(move |link| {
             while is_mounted(&path) {
+                if self_copy.as_ref().is_some_and(|guard| guard.find_overlaps()) {
+                    // The guard must see each stat(2) from now on.
+                    link.state().replica.invalidate_attributes();
+                    let _ended = link.wait_for_invalidations();
+                }
                 let _interrupted = poll(&mut [PollFd::new(&table, PollFlags::PRI)], None);
             }
             link.begin_end();
@@ -232,6 +240,9 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.link.end();
+        if let Some(guard) = &self.self_copy {
+            guard.stats.close();
+        }
         if let Some(mount_point) = &self.mount_point {
             mount_point.unmount(!self.is_lost);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use fuser::{Errno, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, Request as Caller};
@@ -23,18 +24,19 @@ pub(super) struct Names {
     pub(super) staging: Arc<Staging>,
     pub(super) pins: Pins,
     pub(super) local: Vec<Arc<LocalDirectory>>,
-    /// None for a command's share, which covers any second path to its files.
-    pub(super) self_copy: Option<SelfCopyGuard>,
+    pub(super) self_copy: Option<Arc<SelfCopyGuard>>,
     /// The names that each open directory had at its first read. Offsets refer to them.
     pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
 }
 
 impl Names {
     pub(super) fn entry(&self, id: FileId) -> Result<Entry, Errno> {
+        let has_second_path = self.guarded_paths(id).is_some();
         let inode = self.files.stat(id)?;
         // Only a lookup starts a watch or pins a file. A cached name must not lead to a file that only its pin keeps.
         let needs_lookup = self.files.needs_watch(&inode) || inode.is_volatile() || inode.pin().is_some();
-        let is_cacheable = !needs_lookup;
+        // The guard against a copy onto itself must see each stat(2).
+        let is_cacheable = !needs_lookup && !has_second_path;
         Ok(Entry { attributes: inode.attributes.clone(), generation: inode.generation, is_cacheable })
     }
 
@@ -98,26 +100,52 @@ impl Names {
             self.files.inode(self.existing(place)?)?.generation = generation;
             return Ok(());
         }
-        self.check_not_source(caller, place)?;
+        self.check_may_remove(caller, place)?;
         self.files.unlink(place, Request::Remove { place: place.clone(), is_directory })
     }
 
-    pub(super) fn check_may_empty(&self, caller: &Caller, id: FileId) -> Result<(), Errno> {
-        let places = self.files.inode(id)?.names.clone();
-        places.iter().try_for_each(|place| self.check_not_source(caller, place))
+    /// The paths of a file that another share has too. None for any other file, and for a directory.
+    fn guarded_paths(&self, id: FileId) -> Option<(&SelfCopyGuard, Vec<PathBuf>)> {
+        let guard = self.self_copy.as_deref().filter(|guard| guard.has_overlaps())?;
+        let replica = &self.files.link.state().replica;
+        let inode = replica.get(id).ok().filter(|inode| !inode.attributes.kind().is_dir())?;
+        let mut paths = Vec::from_iter(inode.names.iter().filter_map(|place| replica.path(place)));
+        paths.retain(|path| !guard.second_paths(path).is_empty());
+        (!paths.is_empty()).then_some((guard, paths))
     }
 
-    fn check_not_source(&self, caller: &Caller, place: &Place) -> Result<(), Errno> {
-        let Some(guard) = &self.self_copy else { return Ok(()) };
-        let Some(path) = self.files.link.state().replica.path(place) else { return Ok(()) };
+    pub(super) fn record_stat(&self, caller: &Caller, id: FileId) {
+        let Some((guard, paths)) = self.guarded_paths(id) else { return };
+        for path in paths {
+            let _is_outside_this_pid_namespace = guard.record_stat(caller.pid(), &path);
+        }
+    }
+
+    pub(super) fn check_may_empty(&self, caller: &Caller, id: FileId) -> Result<(), Errno> {
+        let Some((guard, paths)) = self.guarded_paths(id) else { return Ok(()) };
         // A caller outside this pid namespace has no entry in /proc.
-        if guard.is_source_of(caller.pid(), &path).unwrap_or(false) {
+        if paths.iter().any(|path| guard.is_open_elsewhere(caller.pid(), path).unwrap_or(false)) {
             return Err(Errno::EBUSY);
         }
         Ok(())
     }
 
-    pub(super) fn rename(&self, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {
+    fn check_may_remove(&self, caller: &Caller, place: &Place) -> Result<(), Errno> {
+        let Some(id) = self.files.find(place)? else { return Ok(()) };
+        let Some((guard, paths)) = self.guarded_paths(id) else { return Ok(()) };
+        if paths.iter().any(|path| guard.was_examined_elsewhere(caller.pid(), path).unwrap_or(false)) {
+            return Err(Errno::EBUSY);
+        }
+        self.check_may_empty(caller, id)
+    }
+
+    /// A copy that is renamed over its source has the same data, but the link of `ln -sf` would point to itself.
+    fn check_may_replace(&self, caller: &Caller, from: &Place, to: &Place) -> Result<(), Errno> {
+        let is_link = self.files.inode(self.existing(from)?)?.attributes.kind().is_symlink();
+        if is_link { self.check_may_remove(caller, to) } else { Ok(()) }
+    }
+
+    pub(super) fn rename(&self, caller: &Caller, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {
         if let Some(local) = self.local_at(to) {
             // Cargo renames a new cache directory to `target`, and accepts a failure if that exists afterwards.
             let tag = self.existing(&from).and_then(|dir| self.existing(&Place { dir, name: "CACHEDIR.TAG".into() }));
@@ -126,6 +154,9 @@ impl Names {
             }
             // mv(1) then copies.
             return reply.error(Errno::EXDEV);
+        }
+        if self.check_may_replace(caller, &from, to) == Err(Errno::EBUSY) {
+            return reply.error(Errno::EBUSY);
         }
         match self.files.unlink(to, Request::Rename { from, to: to.clone(), flags }) {
             Ok(()) => reply.ok(),

@@ -137,6 +137,11 @@ impl Replica {
         self.inodes.iter().filter(|(_, inode)| inode.has_writers()).map(|(id, _)| *id).collect()
     }
 
+    pub(super) fn invalidate_attributes(&mut self) {
+        let cached = self.inodes.iter().filter(|(_, inode)| inode.is_known);
+        self.invalidations.extend(cached.map(|(id, _)| Invalidation::Attributes(*id)));
+    }
+
     pub(super) fn new_generation(&mut self) -> u64 {
         self.last_generation += 1;
         self.last_generation

@@ -1,58 +1,104 @@
 //! Keeps a program from copying or moving a file onto itself through two shares.
 //!
-//! Each share is another device, so cp(1) and mv(1) take the two names for two files. They would empty or remove the
-//! destination before they read the source. Two `share`s have their own users, options and lifetimes, so one cannot
-//! cover the other as in [`super::aliases`]. The share of the destination refuses that first step instead.
+//! Each share is another device, so a program that compares the two names with stat(2) takes them for two files. It
+//! would empty or remove the destination before it reads the source. Two `share`s have their own users, options and
+//! lifetimes, so one cannot cover the other as in [`super::aliases`]. The share of the destination refuses that first
+//! step instead.
 //!
-//! Nothing here may look up a name in this share: the caller holds a directory's lock while it waits for the answer.
+//! Nothing here may look up a name in a share: the caller holds a directory's lock while it waits for the answer.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use blixard_util::mountinfo::{self, Mount};
+use parking_lot::RwLock;
 use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
 
 use super::mount_point::FS_TYPE;
+use super::stat_log::{self, Stat, StatLog};
 
-/// These remove a destination before they open its source, which only their arguments then show.
-const COPYING_PROGRAMS: [&[u8]; 4] = [b"cp", b"mv", b"install", b"ln"];
-/// Ends a loop of symbolic links.
-const LINK_DEPTH_MAX: usize = 8;
+/// The position of `starttime` in /proc/PID/stat, counted from the field after the program's name.
+const START_TIME_FIELD: usize = 19;
 
 pub(super) struct SelfCopyGuard {
     proc: Arc<File>,
     /// This share.
     own: Mount,
+    /// The mounts of other shares that have some of its files.
+    overlapping: RwLock<Vec<Mount>>,
+    pub(super) stats: StatLog,
 }
 
 impl SelfCopyGuard {
     /// The share must be the topmost mount at `point`.
     pub(super) fn new(proc: Arc<File>, point: &Path) -> io::Result<SelfCopyGuard> {
         let own = shares(&proc)?.into_iter().rfind(|share| share.point == point).ok_or(io::ErrorKind::NotFound)?;
-        Ok(SelfCopyGuard { proc, own })
+        let stats = StatLog::listen(own.device)?;
+        let guard = SelfCopyGuard { proc, own, overlapping: RwLock::default(), stats };
+        guard.find_overlaps();
+        Ok(guard)
     }
 
-    /// True if the thread uses this file of the share as a source, through another share.
-    pub(super) fn is_source_of(&self, thread: u32, file: &Path) -> io::Result<bool> {
-        let shares = shares(&self.proc)?;
+    /// Reads the mount table again. True if a share with some of the same files has appeared.
+    pub(super) fn find_overlaps(&self) -> bool {
+        let Ok(mut found) = shares(&self.proc) else { return false };
+        let own = origin(&self.own);
+        found.retain(|other| other.device != self.own.device);
+        found.retain(|other| own.starts_with(origin(other)) || origin(other).starts_with(&own));
+        let mut known = self.overlapping.write();
+        let has_new = found.iter().any(|other| !known.contains(other));
+        *known = found;
+        has_new
+    }
+
+    pub(super) fn has_overlaps(&self) -> bool {
+        !self.overlapping.read().is_empty()
+    }
+
+    /// The other shares that have this file of the share, each with its path there.
+    pub(super) fn second_paths(&self, file: &Path) -> Vec<(Mount, PathBuf)> {
         let original = origin(&self.own).join(file);
-        for other in shares.iter().filter(|share| share.device != self.own.device) {
-            let Ok(below) = original.strip_prefix(origin(other)) else { continue };
-            let second_path = other.point.join(below);
-            if self.open_files(thread)?.contains(&second_path) {
-                return Ok(true);
-            }
-            // An operand may be a directory that is copied with all its files.
-            let leads_there = |operand: &PathBuf| operand.starts_with(&other.point) && second_path.starts_with(operand);
-            if self.operands(thread, &shares)?.iter().any(leads_there) {
-                return Ok(true);
+        let mut paths = Vec::new();
+        for other in self.overlapping.read().iter() {
+            if let Ok(below) = original.strip_prefix(origin(other)) {
+                paths.push((other.clone(), other.point.join(below)));
             }
         }
-        Ok(false)
+        paths
+    }
+
+    pub(super) fn record_stat(&self, thread: u32, file: &Path) -> io::Result<()> {
+        self.stats.record(self.stat_by(thread, file)?);
+        Ok(())
+    }
+
+    /// True if the thread has this file open through another share. Programs open the source before they empty the
+    /// destination.
+    pub(super) fn is_open_elsewhere(&self, thread: u32, file: &Path) -> io::Result<bool> {
+        let open_files = self.open_files(thread)?;
+        Ok(self.second_paths(file).iter().any(|(_, path)| open_files.contains(path)))
+    }
+
+    /// True if the thread's process has asked another share for this file's attributes. A program may remove the
+    /// destination before it opens the source, but not before it has compared the two.
+    pub(super) fn was_examined_elsewhere(&self, thread: u32, file: &Path) -> io::Result<bool> {
+        let stat = self.stat_by(thread, file)?;
+        Ok(self.second_paths(file).iter().any(|(other, _)| stat_log::has_recorded(other.device, stat)))
+    }
+
+    fn stat_by(&self, thread: u32, file: &Path) -> io::Result<Stat> {
+        // Node.js and Go make the calls of one copy on several threads.
+        let status = read_text(&self.proc, &format!("{thread}/status"))?;
+        let process = status.lines().find_map(|line| line.strip_prefix("Tgid:")).unwrap_or_default().trim();
+        // A later process may get the same number.
+        let figures = read_text(&self.proc, &format!("{process}/stat"))?;
+        let after_name = figures.rsplit(") ").next().unwrap_or_default();
+        let started = after_name.split(' ').nth(START_TIME_FIELD).unwrap_or_default();
+        Ok(Stat::new(process, started, &origin(&self.own).join(file)))
     }
 
     fn open_files(&self, thread: u32) -> io::Result<Vec<PathBuf>> {
@@ -60,44 +106,6 @@ impl SelfCopyGuard {
         let entries = Dir::read_from(&descriptors)?.flatten();
         Ok(entries.flat_map(|entry| read_link(&descriptors, entry.file_name())).collect())
     }
-
-    /// The arguments of a copying program, as absolute paths.
-    fn operands(&self, thread: u32, shares: &[Mount]) -> io::Result<Vec<PathBuf>> {
-        let name = read(&self.proc, &format!("{thread}/comm"))?;
-        let program = name.trim_ascii_end();
-        if !COPYING_PROGRAMS.contains(&program) {
-            return Ok(Vec::new());
-        }
-        let directory = read_link(&self.proc, format!("{thread}/cwd"))?;
-        let command_line = read(&self.proc, &format!("{thread}/cmdline"))?;
-        let mut arguments = command_line.split(|byte| *byte == 0).filter(|word| !word.is_empty());
-        if arguments.next().is_some_and(|first| !first.ends_with(program)) && program == b"mv" {
-            // busybox's shell runs it without an exec, which hides its arguments. Its source may be in any share.
-            return Ok(shares.iter().map(|share| share.point.clone()).collect());
-        }
-        let own = Vec::from_iter(shares.iter().filter(|share| share.device == self.own.device));
-        Ok(arguments.map(|word| resolve(&directory.join(OsStr::from_bytes(word)), &own, 0)).collect())
-    }
-}
-
-/// Follows `..`, and the symbolic links outside the mounts of this share.
-fn resolve(path: &Path, own: &[&Mount], depth: usize) -> PathBuf {
-    let mut resolved = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            resolved.pop();
-            continue;
-        }
-        resolved.push(component);
-        if depth == LINK_DEPTH_MAX || own.iter().any(|mount| resolved.starts_with(&mount.point)) {
-            continue;
-        }
-        if let Ok(target) = resolved.read_link() {
-            resolved.pop();
-            resolved = resolve(&resolved.join(target), own, depth + 1);
-        }
-    }
-    resolved
 }
 
 /// The client's machine, and the path there of what the mount point shows.
@@ -119,6 +127,10 @@ fn read(proc: &File, path: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(proc, path)?.read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+fn read_text(proc: &File, path: &str) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&read(proc, path)?).into_owned())
 }
 
 fn read_link(dir: &File, path: impl rustix::path::Arg) -> io::Result<PathBuf> {

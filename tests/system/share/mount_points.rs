@@ -54,11 +54,20 @@ fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
 #[test]
 fn no_program_puts_a_file_onto_itself_through_a_second_share() {
     let setup = Setup::new();
-    let shares = ["a", "b"].map(|name| setup.mount(name));
-    let top = shares[0].guest.parent().unwrap();
-    shell(top, "mkdir host/d; echo kept >host/d/f; ln -s d host/current; ln -s a/current link");
-    shares.iter().for_each(Mounted::await_changes);
+    shell(&setup.host(), "mkdir d; echo kept >d/f; ln -s d current; ln -s a/current ../link");
+    let first = setup.mount("a");
+    let top = first.guest.parent().unwrap();
+    shell(top, "stat a/d/f");
+    let _second = setup.mount("b");
+    first.await_changes();
+    // Like Node's fs.cp, it compares on other threads, and removes the destination before it opens the source.
+    let remove_first = "python3 -c 'import concurrent.futures as c, os, shutil
+same = c.ThreadPoolExecutor().submit(os.path.samefile, \"a/d/f\", \"b/d/f\").result()
+same or (os.unlink(\"b/d/f\"), shutil.copy(\"a/d/f\", \"b/d/f\"))'";
     for command in [
+        remove_first,
+        "ln -sf $PWD/a/d/f b/d/f",
+        "busybox sh -c 'mv a/d/f b/d; :'",
         "cp a/d/f b/d",
         "cp -rf b/d a",
         "cp -r --remove-destination a/d/. b/d",
@@ -70,6 +79,8 @@ fn no_program_puts_a_file_onto_itself_through_a_second_share() {
         assert_eq!(shell(top, &format!("({command}) 2>&1 | grep -o busy; cat host/d/f")), "busy kept", "{command}");
     }
     assert_eq!(shell(top, "echo old | tee b/g >b/h; cp a/d/f b/g; mv a/d/f b/h; cat host/g host/h"), "kept kept");
+    let edit = "python3 -c 'text = open(\"a/g\").read(); open(\"b/g\", \"w\").write(text.upper())'; cat host/g";
+    assert_eq!(shell(top, edit), "KEPT");
     assert_eq!(shell(top, "rm -rf b/g b/h a/g; ls host"), "current d");
 }
 

@@ -25,8 +25,8 @@ const REASON_CHARS_MAX: usize = 500;
 const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
     because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
 pub(super) const SECOND_PATH: &str = "another share has some of these files at a second path in this VM; programs \
-    cannot tell, and some destroy a file that they copy from one path to the other; one share with a symbolic link \
-    or 'mount --bind' in the guest is safe";
+    cannot tell that both paths lead to the same files, and removing one removes both; prefer one share with a \
+    symbolic link or 'mount --bind' in the guest";
 
 /// Dropping it cuts the connection.
 pub(super) struct Mount {
