@@ -1,6 +1,6 @@
 //! Kernel images: a directory each, with an `image.toml`.
 
-use super::tiny::TinyInitrd;
+use super::tiny::{ContainerInitrd, TinyInitrd};
 use super::watch::ImagesWatch;
 use crate::guest_agent::GuestAgent;
 use blixard_engine_adapters::JobBootImage;
@@ -70,6 +70,7 @@ pub(crate) struct KernelImages {
     readers: Arc<Semaphore>,
     warnings: Arc<Mutex<Vec<String>>>,
     tiny: Arc<TinyInitrd>,
+    container_initrd: Arc<ContainerInitrd>,
 }
 
 impl KernelImages {
@@ -79,6 +80,7 @@ impl KernelImages {
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             warnings: Arc::default(),
             tiny: Arc::new(TinyInitrd::new(data_dir, agent)),
+            container_initrd: Arc::new(ContainerInitrd::new(data_dir)),
         }
     }
 
@@ -137,9 +139,10 @@ impl KernelImages {
                 "this node's '{CONTAINER_KERNEL}' is too old for {purpose}; import it again"
             )));
         }
+        let modules = self.dir.join(CONTAINER_KERNEL).join("container-modules");
         Ok(JobBootImage {
             kernel: image.kernel,
-            initrd: current_initrd.unwrap_or(image.initrd),
+            initrd: self.container_initrd.current(current_initrd.unwrap_or(image.initrd), modules).await,
             cmdline: format!("{} blixard.container", image.cmdline),
         })
     }

@@ -4,7 +4,7 @@ const MAGIC: &str = "070701";
 /// The magic number and 13 fields.
 const HEADER_BYTES: usize = 110;
 const FIELD_DIGITS: usize = 8;
-const ALIGNMENT: usize = 4;
+pub(super) const ALIGNMENT: usize = 4;
 const REGULAR_FILE: usize = 0o100_000;
 /// The name of an archive's last entry.
 const TRAILER: &str = "TRAILER!!!";

@@ -4,7 +4,10 @@
 //! rename, because QEMU maps it and reads it again when its guest reboots.
 
 mod cpio;
+mod on_demand;
 mod repack;
+
+pub(super) use on_demand::ContainerInitrd;
 
 use crate::guest_agent::{Executable, GuestAgent, UnusableAgent};
 use blixard_engine_host::files::remove_if_exists;
@@ -46,8 +49,7 @@ impl TinyInitrd {
     pub(super) fn new(data_dir: &Path, agent: Arc<GuestAgent>) -> TinyInitrd {
         let cache = Cache { copy: data_dir.join(COPY_NAME), agent, last: None };
         // An earlier daemon's copy may be needless by now. Later on, a starting guest could be about to open it.
-        remove(&cache.copy);
-        remove(&cache.partial_copy());
+        remove_copy(&cache.copy);
         TinyInitrd { cache: Arc::new(tokio::sync::Mutex::new(cache)), warning: Mutex::default() }
     }
 
@@ -141,26 +143,32 @@ impl Cache {
         let program = agent.static_program().map_err(|error| UpdateError::Agent(agent.path.clone(), error))?;
         let original = fs::read(image_initrd).map_err(|error| UpdateError::Read(image_initrd.to_owned(), error))?;
         let Some(repacked) = repack(&original, &program)? else { return Ok(image_initrd.to_owned()) };
-        if let Err(error) = self.write_copy(&repacked) {
-            remove(&self.partial_copy());
-            return Err(UpdateError::Write(self.copy.clone(), error));
-        }
+        write_copy(&self.copy, &repacked)?;
         Ok(self.copy.clone())
     }
+}
 
-    /// Unlike `atomic_file`, this leaves the disk's reserve to the log. No later daemon reads the copy, so it needs no
-    /// fsync.
-    fn write_copy(&self, bytes: &[u8]) -> io::Result<()> {
-        let partial = self.partial_copy();
-        fs::write(&partial, bytes)?;
+/// Unlike `atomic_file`, this leaves the disk's reserve to the log. No later daemon reads the copy, so it needs no
+/// fsync.
+fn write_copy(copy: &Path, bytes: &[u8]) -> Result<(), UpdateError> {
+    let partial = partial_copy(copy);
+    let written = fs::write(&partial, bytes)
         // Each QEMU opens it as another user.
-        fs::set_permissions(&partial, PermissionsExt::from_mode(0o644))?;
-        fs::rename(partial, &self.copy)
+        .and_then(|()| fs::set_permissions(&partial, PermissionsExt::from_mode(0o644)))
+        .and_then(|()| fs::rename(&partial, copy));
+    if written.is_err() {
+        remove(&partial);
     }
+    written.map_err(|error| UpdateError::Write(copy.to_owned(), error))
+}
 
-    fn partial_copy(&self) -> PathBuf {
-        self.copy.with_extension("new")
-    }
+fn partial_copy(copy: &Path) -> PathBuf {
+    copy.with_extension("new")
+}
+
+fn remove_copy(copy: &Path) {
+    remove(copy);
+    remove(&partial_copy(copy));
 }
 
 /// Changes when a file is written or replaced. Packages set the mtime, so the ctime is used.
