@@ -18,6 +18,7 @@ pub(super) struct Facts {
     pub(super) missing_firmware: Option<&'static str>,
     pub(super) missing_programs: Vec<Program>,
     pub(super) guest_agent: Result<GuestAgent, String>,
+    pub(super) tiny: Tiny,
     pub(super) fuse: Result<(), String>,
     pub(super) ports: Vec<Port>,
     pub(super) clock: Clock,
@@ -46,6 +47,14 @@ pub(super) struct Program {
 pub(super) struct GuestAgent {
     pub(super) path: PathBuf,
     pub(super) is_dynamic: bool,
+}
+
+/// The kernel image `tiny` in the images directory.
+pub(super) enum Tiny {
+    Absent,
+    Unreadable(String),
+    /// The names of the files in its directory.
+    Files(Vec<String>),
 }
 
 /// A TCP port that the node listens on.

@@ -1,6 +1,6 @@
 //! Observes the host. Nothing here changes it, resolves a name or sends a packet.
 
-use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
+use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program, Tiny};
 use super::firewall::{self, Table};
 use blixard_client::internal::clock_warning;
 use blixard_client::{Cluster, view};
@@ -12,7 +12,7 @@ use blixard_engine_host::net::probe;
 use blixard_engine_host::sandbox::Sandbox;
 use blixard_engine_host::{CgroupTree, GUEST_UID_BASE};
 use blixard_engine_hypervisor::{Hypervisor, Qemu, qemu};
-use blixard_engine_state::{DEFAULT_NETWORK, DEFAULT_POOL};
+use blixard_engine_state::{CONTAINER_KERNEL, DEFAULT_NETWORK, DEFAULT_POOL};
 use blixard_ninep::client::Client;
 use blixard_peers::host_and_port;
 use blixard_serve::{QEMU, bind_addresses};
@@ -67,6 +67,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         missing_programs: missing_programs().await,
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
             .map(|agent| GuestAgent { is_dynamic: agent.is_dynamic(), path: agent.path }),
+        tiny: tiny(&config.images),
         fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
         ports: ports(config, member.as_ref()),
         clock: clock(&status).await,
@@ -101,6 +102,17 @@ async fn missing_programs() -> Vec<Program> {
         }
     }
     missing
+}
+
+fn tiny(images: &Path) -> Tiny {
+    let dir = images.join(CONTAINER_KERNEL);
+    match std::fs::read_dir(&dir) {
+        Ok(entries) => {
+            Tiny::Files(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Tiny::Absent,
+        Err(error) => Tiny::Unreadable(format!("{}: {error}", dir.display())),
+    }
 }
 
 fn ports(config: &Config, member: Option<&Member>) -> Vec<Port> {

@@ -1,6 +1,6 @@
 //! Turns the observations of a host into findings. Pure.
 
-use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program};
+use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program, Tiny};
 use super::firewall::{Direction, Hook, Packet, Table};
 use blixard_engine::storage::blobs;
 use blixard_engine_host::command::package;
@@ -9,6 +9,13 @@ use blixard_engine_hypervisor::Capabilities;
 use blixard_engine_log::DISK_RESERVE_BYTES;
 use std::io::ErrorKind;
 use std::path::Path;
+
+/// Files that guest-image/make-tiny writes, oldest first, and what an image without each cannot do.
+const TINY_MARKERS: [(&str, &str); 3] = [
+    ("boots-containers", "container images"),
+    ("runs-services", "a change of image, and for Docker, WireGuard, NFS and CIFS in a container's VM"),
+    ("container-modules", "Docker, WireGuard, NFS and CIFS in a container's VM"),
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
@@ -82,7 +89,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
         firmware(facts.missing_firmware),
     ]);
     findings.extend(programs(&facts.missing_programs));
-    findings.extend([guest_agent(&facts.guest_agent), fuse(&facts.fuse), sandbox(&facts.sandbox)]);
+    findings.extend([guest_agent(&facts.guest_agent), tiny(&facts.tiny), fuse(&facts.fuse), sandbox(&facts.sandbox)]);
     findings.extend(facts.shared_storage.iter().flat_map(shared_storage));
     findings.extend([clock(&facts.clock), disk(&facts.data_dir, &facts.free_bytes)]);
     findings.extend(facts.ports.iter().map(|found| port(found, facts.node)));
@@ -171,6 +178,26 @@ fn guest_agent(found: &Result<GuestAgent, String>) -> Finding {
             check.warning(format!("{} is dynamically linked, and fails in many guests", path.display()), REMEDY)
         }
         Err(error) => check.failure(error, REMEDY),
+    }
+}
+
+fn tiny(found: &Tiny) -> Finding {
+    let check = Check("tiny");
+    let files = match found {
+        Tiny::Absent => return check.skipped("not built; container images need 'blixard image import tiny'"),
+        Tiny::Unreadable(error) => return check.skipped(error),
+        Tiny::Files(files) => files,
+    };
+    let has_file = |name: &str| files.iter().any(|file| file == name);
+    if !has_file("recipe") {
+        return check.skipped("Blixard did not build the image of this name");
+    }
+    match TINY_MARKERS.iter().find(|(marker, _)| !has_file(marker)) {
+        None => check.ok("it has the kernel modules of this release"),
+        Some((_, purpose)) => check.warning(
+            format!("'tiny' is too old for {purpose}"),
+            "run 'blixard image import tiny' on this host, and restart the VMs that need it",
+        ),
     }
 }
 
@@ -378,6 +405,17 @@ mod tests {
             [None, Some("kvm"), Some("tcg")].map(|node| kvm(&found, node).level),
             [Level::Ok, Level::Ok, Level::Warning]
         );
+    }
+
+    #[test]
+    fn an_old_tiny_must_be_built_again() {
+        let finding = |files: &str| tiny(&Tiny::Files(files.split(' ').map(str::to_owned).collect()));
+        assert_eq!(finding("recipe boots-containers runs-services container-modules").level, Level::Ok);
+        assert_eq!(finding("kernel initrd").level, Level::Skipped);
+        assert_eq!(finding("recipe").detail, "'tiny' is too old for container images");
+        let previous = finding("recipe boots-containers runs-services");
+        assert_eq!(previous.level, Level::Warning);
+        assert!(previous.detail.contains("too old for Docker"), "{}", previous.detail);
     }
 
     #[test]
