@@ -344,9 +344,9 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Jobs { json } => jobs::list(client, *json).await,
         ClientCommand::Logs(logs) => match logs.job.parse() {
             Ok(job) => return jobs::logs(client, job, logs).await,
-            Err(_name) => vms::logs::run(client, &logs.job, logs.follow, logs.tail).await,
+            Err(_name) => vms::logs::run(client, logs).await,
         },
-        ClientCommand::VmLogs(logs) => vms::logs::run(client, &logs.job, logs.follow, logs.tail).await,
+        ClientCommand::VmLogs(logs) => vms::logs::run(client, logs).await,
         ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
         ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
         ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,

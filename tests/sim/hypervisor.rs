@@ -7,8 +7,8 @@ use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, CpuSpec, Device, GuestLink, HotPlug, Hypervisor, HypervisorError, Instance, LaunchSpec,
-    Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, ConsoleLog, CpuSpec, Device, GuestLink, HotPlug, Hypervisor, HypervisorError, Instance,
+    LaunchSpec, Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::guest::client::GuestClient;
 use std::os::fd::OwnedFd;
@@ -107,8 +107,8 @@ impl Hypervisor for SimHypervisor {
         "simulated"
     }
 
-    fn console_log(&self, _run_dir: &Path) -> std::io::Result<Vec<u8>> {
-        Ok(Vec::new())
+    fn console_log(&self, _run_dir: &Path) -> std::io::Result<ConsoleLog> {
+        Ok(ConsoleLog::default())
     }
 
     async fn probe(&self, _run_as: Option<(u32, u32)>) -> Capabilities {

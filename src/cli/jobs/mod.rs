@@ -76,6 +76,12 @@ pub struct Logs {
     /// Start with the last N lines; for a job, of each of its two streams
     #[arg(short = 'n', long, value_name = "N")]
     pub(super) tail: Option<usize>,
+    /// For a VM: start at this time, or this long ago, as in 10m
+    #[arg(long, value_name = "TIME", value_parser = crate::vms::logs::parse_since)]
+    pub(super) since: Option<u64>,
+    /// For a VM: print the time before each line
+    #[arg(short, long)]
+    pub(super) timestamps: bool,
     /// A job's number, or a VM's name; after 'vm', a number is a VM too
     #[arg(value_name = "JOB")]
     pub(super) job: String,
@@ -228,6 +234,9 @@ async fn read_job(client: &Cluster, job: &str) -> Result<Job, Failure> {
 /// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
 /// affect the others.
 pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<ExitCode, Failure> {
+    if logs.since.is_some() || logs.timestamps {
+        return Err(Failure::InvalidArguments("a job's output has no times; for a VM's number, use 'blixard vm logs'"));
+    }
     let mut code = ExitCode::SUCCESS;
     for job in array_members(client, &number.to_string()).await? {
         let before = read_error_log(client.ninep()).await;

@@ -1,25 +1,23 @@
 //! `blixard logs` for a VM.
 
-use anstream::adapter::{StripBytes, strip_bytes};
+use crate::jobs::Logs;
+use anstream::adapter::StripBytes;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, stdout_closed};
 use blixard_ninep::linux::open;
-use blixard_text::escaped;
+use blixard_text::time::{self, rfc3339};
+use blixard_text::{Code, duration, escaped};
 use std::io::{self, IsTerminal};
+use std::time::UNIX_EPOCH;
 
-/// How much of an entry point's output an error quotes.
-const QUOTED_LINES_MAX: usize = 10;
-/// The guest writes these before and after that output.
-const OUTPUT_START: &str = "blixard: ready after ";
-const OUTPUT_END: &str = "blixard-guest: the entry point has ended";
-
-pub(crate) async fn run(client: &Cluster, vm: &str, follows: bool, tail: Option<usize>) -> Result<(), Failure> {
-    let vm = client.vm(vm).view().await?;
+pub(crate) async fn run(client: &Cluster, logs: &Logs) -> Result<(), Failure> {
+    let vm = client.vm(&logs.job).view().await?;
     // The firmware's escapes would clear the screen.
-    let mut output = Output(io::stdout().is_terminal().then(StripBytes::new));
-    let earlier = async { output.print(last_lines(&read(client, vm.id).await?, tail.unwrap_or(usize::MAX))) };
-    if !follows || vm.pid.is_none() {
+    let mut output = Output { filter: io::stdout().is_terminal().then(StripBytes::new), is_within_line: false };
+    let earlier =
+        async { output.print(last_lines(&read(client, vm.id, logs).await?, logs.tail.unwrap_or(usize::MAX))) };
+    if !logs.follow || vm.pid.is_none() {
         return earlier.await;
     }
     let path = format!("vms/{}/console", vm.id);
@@ -33,25 +31,70 @@ pub(crate) async fn run(client: &Cluster, vm: &str, follows: bool, tail: Option<
     // The first read attaches the console, so it must not wait for the log.
     let (mut part, ()) = tokio::try_join!(next(), earlier)?;
     while !part.is_empty() {
-        output.print(&part)?;
+        if logs.timestamps { output.print_with_times(&part) } else { output.print(&part) }?;
         part = next().await?;
     }
     Ok(())
 }
 
-struct Output(Option<StripBytes>);
+struct Output {
+    filter: Option<StripBytes>,
+    is_within_line: bool,
+}
 
 impl Output {
     fn print(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        match &mut self.0 {
+        if let Some(last) = bytes.last() {
+            self.is_within_line = *last != b'\n';
+        }
+        match &mut self.filter {
             Some(filter) => print(&Vec::from_iter(filter.strip_next(bytes)).concat()),
             None => print(bytes),
         }
     }
+
+    fn print_with_times(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        for line in bytes.split_inclusive(|byte| *byte == b'\n') {
+            if !self.is_within_line {
+                print(format!("{} ", rfc3339(now_ms())).as_bytes())?;
+            }
+            self.print(line)?;
+        }
+        Ok(())
+    }
 }
 
-async fn read(client: &Cluster, vm: u64) -> Result<Vec<u8>, Failure> {
-    Ok(client.read(&format!("vms/{vm}/log")).await?)
+async fn read(client: &Cluster, vm: u64, logs: &Logs) -> Result<Vec<u8>, Failure> {
+    if logs.since.is_none() && !logs.timestamps {
+        return Ok(client.read(&format!("vms/{vm}/log")).await?);
+    }
+    let timed = match client.read(&format!("vms/{vm}/timed-log")).await {
+        Err(error) if error.code() == Some(Code::NotFound) => {
+            return Err(Failure::InvalidArguments("--since and --timestamps need the nodes to be upgraded first"));
+        }
+        other => other?,
+    };
+    // These times have one length and one zone, so they compare as text.
+    let since = rfc3339(logs.since.unwrap_or(0));
+    let lines = timed.split_inclusive(|byte| *byte == b'\n').skip_while(|line| *line < since.as_bytes());
+    let hidden = if logs.timestamps { 0 } else { since.len() + " ".len() };
+    Ok(Vec::from_iter(lines.map(|line| line.get(hidden..).unwrap_or_default())).concat())
+}
+
+/// Parses `--since` into milliseconds since 1970.
+pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
+    // With a colon, it could be a time of day.
+    if let Ok(ago_ms) = duration::parse(text)
+        && !text.contains(':')
+    {
+        return Ok(now_ms().saturating_sub(ago_ms));
+    }
+    time::parse(text, now_ms())
+        .map_err(|_| "expected a duration such as 10m, or a time with a zone such as 2026-12-24T18:00:00Z".to_owned())
+}
+
+fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn last_lines(text: &[u8], count: usize) -> &[u8] {
@@ -61,13 +104,6 @@ pub(crate) fn last_lines(text: &[u8], count: usize) -> &[u8] {
 
 /// The last lines of the entry point that has ended last, each indented after a newline.
 pub(super) async fn last_output(client: &Cluster, vm: u64) -> Option<String> {
-    let log = strip_bytes(&read(client, vm).await.ok()?).into_vec();
-    let log = String::from_utf8_lossy(&log);
-    let (before, after) = log.rsplit_once(OUTPUT_END)?;
-    if after.contains(OUTPUT_START) {
-        // That was in an earlier boot.
-        return None;
-    }
-    let lines = before.lines().rev().take_while(|line| !line.contains(OUTPUT_START)).take(QUOTED_LINES_MAX);
-    Some(Vec::from_iter(lines).into_iter().rev().map(|line| format!("\n  {}", escaped(line))).collect())
+    let text = client.read(&format!("vms/{vm}/last-output")).await.ok()?;
+    Some(String::from_utf8_lossy(&text).lines().map(|line| format!("\n  {}", escaped(line))).collect())
 }

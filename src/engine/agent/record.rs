@@ -4,7 +4,7 @@
 //! the processes too, so it is not synced.
 
 use blixard_engine_host::files::remove_if_exists;
-use blixard_engine_hypervisor::{Hypervisor, LaunchSpec, VmExit, VmProcessId};
+use blixard_engine_hypervisor::{ConsoleLog, Hypervisor, LaunchSpec, VmExit, VmProcessId};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -94,9 +94,12 @@ impl VmRecords {
     }
 
     /// The console's output in the generations that still have a run directory.
-    pub(crate) fn console_log(&self, hypervisor: &dyn Hypervisor, vm: u64) -> io::Result<Vec<u8>> {
-        let logs: io::Result<Vec<_>> = self.run_dirs(vm).iter().map(|dir| hypervisor.console_log(dir)).collect();
-        Ok(logs?.concat())
+    pub(crate) fn console_log(&self, hypervisor: &dyn Hypervisor, vm: u64) -> io::Result<ConsoleLog> {
+        let mut log = ConsoleLog::default();
+        for dir in self.run_dirs(vm) {
+            log.append(hypervisor.console_log(&dir)?);
+        }
+        Ok(log)
     }
 
     /// The run directories of a VM, oldest first.

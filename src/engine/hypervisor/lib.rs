@@ -7,6 +7,7 @@
 
 mod block;
 mod boot;
+mod console_log;
 mod devices;
 mod instance;
 mod migration;
@@ -18,6 +19,7 @@ pub use block::{
     RbdImage, VarStore, WriteFault,
 };
 pub use boot::{Boot, FirmwareBoot, KernelBoot};
+pub use console_log::ConsoleLog;
 pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_DISK};
 pub use instance::{
     Console, DiskStats, GuestLink, GuestMemory, HotPlug, Instance, Migratable, Power, Screen, VcpuState, VmStats,
@@ -194,10 +196,10 @@ pub trait Hypervisor: Send + Sync + 'static {
 
     /// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of console output of the VM with this run directory. Empty if it never
     /// ran.
-    fn console_log(&self, run_dir: &std::path::Path) -> std::io::Result<Vec<u8>>;
+    fn console_log(&self, run_dir: &std::path::Path) -> std::io::Result<ConsoleLog>;
 
     /// Stores output from an earlier start or another node. [`Hypervisor::console_log`] then starts with it.
-    fn prepend_console_log(&self, _run_dir: &std::path::Path, _text: &[u8]) -> std::io::Result<()> {
+    fn prepend_console_log(&self, _run_dir: &std::path::Path, _log: ConsoleLog) -> std::io::Result<()> {
         Ok(())
     }
 

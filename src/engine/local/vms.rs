@@ -4,17 +4,16 @@ use super::StatLines;
 use super::port_check::PortCheck;
 use super::usage::VmUsageRow;
 use super::vm_disks::VmDisks;
-use blixard_engine_hypervisor::{Console, Instance};
+use blixard_engine_hypervisor::{Console, ConsoleLog, Instance};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
 /// The host side of the files in `/vms/ID`.
 pub trait LocalVms {
     /// A VM's past console output, oldest first, bounded; empty if it never ran here.
-    fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
+    fn console_log(&self, vm: VmId) -> Result<ConsoleLog, Refusal>;
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>>;
     /// A VM's process, if it runs here.

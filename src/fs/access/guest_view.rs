@@ -38,8 +38,21 @@ const OWN_FILES: &[&str] = &[
     "list",
 ];
 /// In addition to those. In its own directory, they would make every user of the guest its root.
-const DESCENDANT_FILES: &[&str] =
-    &["exec", "new", "dial", "console", "log", "userdata", "in", "out", "err", "result", "get"];
+const DESCENDANT_FILES: &[&str] = &[
+    "exec",
+    "new",
+    "dial",
+    "console",
+    "log",
+    "timed-log",
+    "last-output",
+    "userdata",
+    "in",
+    "out",
+    "err",
+    "result",
+    "get",
+];
 
 const SELF: &str = "self";
 /// Marks the kind in the qid paths below `self`, whose object is 0.

@@ -12,6 +12,7 @@ mod firmware_state;
 mod following;
 mod health;
 mod ip;
+mod log;
 pub(crate) mod lost;
 mod migration;
 pub(super) mod publish;
@@ -137,7 +138,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 9,
         name: "log",
-        content: FileContent::NodeLocal(log),
+        content: FileContent::NodeLocal(log::plain),
         readers: Readers::OWNER,
         help: "the console's past output",
     },
@@ -270,6 +271,20 @@ static OBJECT_FILES: &[FileDef] = &[
         help: "the VM does not sleep while its guest has this file open; needs tree=",
     },
     CALL.numbered(40),
+    FileDef {
+        number: 41,
+        name: "timed-log",
+        content: FileContent::NodeLocal(log::timed),
+        readers: Readers::OWNER,
+        help: "like log, with the time before each line",
+    },
+    FileDef {
+        number: 42,
+        name: "last-output",
+        content: FileContent::NodeLocal(log::last_output),
+        readers: Readers::OWNER,
+        help: "the last lines of a container's entry point before it ended",
+    },
 ];
 
 static CALL: CallFile = CallFile { verbs: VERBS, add_defaults: wake_to_stop, warning: warning::after_verbs };
@@ -511,10 +526,4 @@ fn delete(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<C
         return verb(request, attributes, VmVerb::ForceDelete { with_volumes });
     }
     verb(request, attributes, if with_volumes { VmVerb::DeleteWithVolumes } else { VmVerb::Delete })
-}
-
-fn log(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    render::vm(request)?;
-    let log = request.server.host().console_log(VmId(request.object))?;
-    Ok(String::from_utf8_lossy(&log).into_owned())
 }

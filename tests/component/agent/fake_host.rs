@@ -3,8 +3,8 @@
 use async_trait::async_trait;
 use blixard::engine::host::{Cgroups, DeadlineDir, HostClock, HostError, HostParts, Net, Network, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable, Power, Simulated,
-    SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, ConsoleLog, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec, Migratable, Power,
+    Simulated, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use blixard::engine::state::{DiskKey, VmId};
 use blixard::engine::volumes::memory::MemoryStorage;
@@ -302,7 +302,7 @@ impl Hypervisor for FakeHost {
     fn name(&self) -> &'static str {
         self.simulated.name()
     }
-    fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
+    fn console_log(&self, run_dir: &Path) -> std::io::Result<ConsoleLog> {
         self.simulated.console_log(run_dir)
     }
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {

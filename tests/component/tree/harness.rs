@@ -3,7 +3,7 @@
 use crate::support::table::{Client, Refused};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
-use blixard::engine::hypervisor::Console;
+use blixard::engine::hypervisor::{Console, ConsoleLog};
 use blixard::engine::local::usage::{HostUsageRow, VmUsageRow};
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
@@ -72,8 +72,8 @@ impl GuestAccess for FakeHost {
 }
 
 impl LocalVms for FakeHost {
-    fn console_log(&self, _vm: VmId) -> Result<Bytes, Refusal> {
-        Ok(self.log.lock().unwrap().clone())
+    fn console_log(&self, _vm: VmId) -> Result<ConsoleLog, Refusal> {
+        Ok(ConsoleLog::new(&self.log.lock().unwrap(), 0))
     }
 
     fn console(&self, _vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {

@@ -119,7 +119,7 @@ async fn check_lifecycle(hypervisor: &dyn Hypervisor) {
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Paused));
     instance.resume().await.unwrap();
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
-    assert!(!hypervisor.console_log(&machine.run_dir).unwrap().is_empty());
+    assert!(!hypervisor.console_log(&machine.run_dir).unwrap().text().is_empty());
     instance.power_down().await.unwrap();
     assert_eq!(with_timeout("off", instance.exited()).await, VmExit::PoweredOff);
     assert_eq!(instance.vcpu_state().await, Err(HypervisorError::Gone));

@@ -17,6 +17,7 @@ import { vmOperations } from "../operations/running.js";
 import { Backups } from "./backups.js";
 import { Console } from "./console.js";
 import { Hardware } from "./hardware.js";
+import { LastOutput } from "./last-output.js";
 import { Network } from "./network.js";
 import { Screen } from "./screen.js";
 import { Shell } from "./shell.js";
@@ -81,6 +82,7 @@ export function VmPage({ id, tab }) {
   return number === id && objectPage(status, "vms", (vm) => [
     header(vm),
     notices(vm),
+    vm.error && mayEnter(vm) && h(LastOutput, { object }),
     vmOperations(vm),
     el("nav.tabs", { "aria-label": "VM" }, TABS.map(({ name, isListed }) => Boolean(!isListed || isListed(vm)) &&
       el("a", { href: `#/${object}/${name}`, "aria-current": name === current.name && "page" }, capitalised(name)))),

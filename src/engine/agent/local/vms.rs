@@ -4,17 +4,16 @@ use crate::{Agent, stats};
 use blixard_engine::local::usage::VmUsageRow;
 use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::local::{LocalVms, PortCheck, StatLines};
-use blixard_engine_hypervisor::{Console, HypervisorError, Instance};
+use blixard_engine_hypervisor::{Console, ConsoleLog, HypervisorError, Instance};
 use blixard_engine_state::VmId;
 use blixard_text::Refusal;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
 impl LocalVms for Agent {
-    fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
+    fn console_log(&self, vm: VmId) -> Result<ConsoleLog, Refusal> {
         let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
-        self.0.records.console_log(&*self.0.hypervisor, vm.0).map(Bytes::from).map_err(unreadable)
+        self.0.records.console_log(&*self.0.hypervisor, vm.0).map_err(unreadable)
     }
 
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {

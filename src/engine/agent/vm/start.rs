@@ -201,7 +201,7 @@ async fn create_run_dir(
         // Only the previous generation keeps its directory. The cause of a crash loop is in an older log.
         if let [.., older, previous] = earlier.as_slice() {
             let _disk_is_full =
-                hypervisor.console_log(older).and_then(|log| hypervisor.prepend_console_log(previous, &log));
+                hypervisor.console_log(older).and_then(|log| hypervisor.prepend_console_log(previous, log));
         }
         for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
             std::fs::remove_dir_all(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;

@@ -6,6 +6,7 @@
 //! Each time the file has grown by a fraction of the limit, older blocks are freed by punching a hole. Unlike rewriting
 //! the file, this cannot lose concurrent output. While the daemon is down, the file grows without limit.
 
+use super::console_history::{Journal, modified_ms};
 use super::file_watch::{FileWatcher, WatchedFile};
 use super::files;
 use crate::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
@@ -13,7 +14,7 @@ use blixard_util::task::{LinkedTask, TaskKind};
 use bytes::Bytes;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, lchown};
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncWriteExt, Interest};
@@ -29,6 +30,8 @@ const CHUNK_BYTES_MAX: usize = 4096;
 const INPUT_CHUNKS_MAX: usize = 16;
 /// The file is trimmed after this much output.
 const TRIM_EVERY_BYTES: u64 = CONSOLE_LOG_BYTES_MAX / 4;
+/// Output within this time shares a record of the journal.
+const TIME_PRECISION_MS: u64 = 100;
 
 /// Creates the console's two files for `owner`. Must be called before the directory is handed to that user.
 pub(super) fn create_files(run_dir: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
@@ -55,7 +58,7 @@ impl SerialConsole {
         let fifo = pipe::Sender::from_file(fifo)?;
         let (output, _) = broadcast::channel(OUTPUT_CHUNKS_MAX);
         let (input, pending_input) = mpsc::channel(INPUT_CHUNKS_MAX);
-        let mut log = ConsoleTail::open(watcher, run_dir.join(files::CONSOLE_LOG), output.clone())?;
+        let mut log = ConsoleTail::open(watcher, run_dir, output.clone())?;
         let task = CONSOLE.link(async move {
             tokio::select! {
                 Err(error) = log.follow() => Err(format!("cannot read the console: {error}")),
@@ -93,13 +96,27 @@ struct ConsoleTail {
     watched: WatchedFile,
     output: broadcast::Sender<Bytes>,
     offset: u64,
+    journal: Journal,
+    /// The times of the first and the last output that the journal does not cover yet.
+    unrecorded_ms: Option<(u64, u64)>,
 }
 
 impl ConsoleTail {
     /// Starts at the end of the file.
-    fn open(watcher: &FileWatcher, path: PathBuf, output: broadcast::Sender<Bytes>) -> io::Result<ConsoleTail> {
-        let (file, watched) = (files::open(&path, File::options().read(true))?, watcher.watch_file(&path)?);
-        Ok(ConsoleTail { offset: file.metadata()?.len(), path, file, watched, output })
+    fn open(watcher: &FileWatcher, run_dir: &Path, output: broadcast::Sender<Bytes>) -> io::Result<ConsoleTail> {
+        let path = run_dir.join(files::CONSOLE_LOG);
+        let file = files::open(&path, File::options().read(true))?;
+        let watched = watcher.watch_file(&path)?;
+        let metadata = file.metadata()?;
+        let journal = Journal::open(run_dir);
+        let mut tail =
+            ConsoleTail { offset: metadata.len(), path, file, watched, output, journal, unrecorded_ms: None };
+        if tail.offset > 0 {
+            // The guest may have written while no daemon ran.
+            tail.note_output(modified_ms(&metadata));
+            tail.record_time();
+        }
+        Ok(tail)
     }
 
     async fn follow(&mut self) -> io::Result<()> {
@@ -117,7 +134,11 @@ impl ConsoleTail {
 
     /// Broadcasts new output, at most the last [`CONSOLE_LOG_BYTES_MAX`] bytes of it.
     fn broadcast_new(&mut self) -> io::Result<()> {
-        let length = self.file.metadata()?.len();
+        let metadata = self.file.metadata()?;
+        let length = metadata.len();
+        if length > self.offset {
+            self.note_output(modified_ms(&metadata));
+        }
         self.offset = self.offset.max(length.saturating_sub(CONSOLE_LOG_BYTES_MAX));
         while self.offset < length {
             let mut chunk = vec![0; usize::try_from(length - self.offset).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX)];
@@ -128,6 +149,21 @@ impl ConsoleTail {
         }
         Ok(())
     }
+
+    /// Called before the offset passes the new output.
+    fn note_output(&mut self, time_ms: u64) {
+        if self.unrecorded_ms.is_some_and(|(first_ms, _)| time_ms.abs_diff(first_ms) >= TIME_PRECISION_MS) {
+            self.record_time();
+        }
+        let first_ms = self.unrecorded_ms.map_or(time_ms, |(first_ms, _)| first_ms);
+        self.unrecorded_ms = Some((first_ms, time_ms));
+    }
+
+    fn record_time(&mut self) {
+        if let Some((_, last_ms)) = self.unrecorded_ms.take() {
+            let _gets_a_later_time = self.journal.append(self.offset, last_ms, &[]);
+        }
+    }
 }
 
 impl Drop for ConsoleTail {
@@ -136,44 +172,14 @@ impl Drop for ConsoleTail {
         if let Err(error) = self.broadcast_new() {
             blixard_util::debug!(%error, "cannot read the final console output");
         }
+        self.record_time();
     }
-}
-
-/// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of output. If older output is omitted, the result starts at a line
-/// boundary.
-pub(super) fn read_history(log: &Path) -> io::Result<Vec<u8>> {
-    let mut file = match files::open(log, File::options().read(true)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
-    let excess = file.metadata()?.len().saturating_sub(CONSOLE_LOG_BYTES_MAX);
-    file.seek(SeekFrom::Start(excess))?;
-    let mut text = Vec::new();
-    file.take(CONSOLE_LOG_BYTES_MAX).read_to_end(&mut text)?;
-    if excess > 0 {
-        let line = text.iter().position(|b| *b == b'\n').map_or(0, |end| end + 1);
-        text.drain(..line);
-    }
-    Ok(text)
-}
-
-pub(super) fn prepend_history(log: &Path, text: &[u8]) -> io::Result<()> {
-    let whole = [text, &read_history(log)?].concat();
-    // QEMU may have left a link there, which a new file does not follow.
-    let _was_missing = std::fs::remove_file(log);
-    File::create_new(log)?.write_all(last_lines(&whole))
-}
-
-/// The lines that fit into [`CONSOLE_LOG_BYTES_MAX`].
-pub(super) fn last_lines(text: &[u8]) -> &[u8] {
-    let (older, last) = text.split_at(text.len().saturating_sub(CONSOLE_LOG_BYTES_MAX as usize));
-    if older.is_empty() { last } else { last.splitn(2, |byte| *byte == b'\n').last().unwrap_or_default() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::MetadataExt;
+    use std::io::Write;
 
     #[tokio::test]
     async fn a_reader_gets_new_output_up_to_the_exit() {
@@ -191,46 +197,5 @@ mod tests {
         console.input.closed().await;
         assert!(matches!(line.open(), Err(HypervisorError::Gone)));
         assert_eq!(console.output.try_recv().unwrap(), "last");
-    }
-
-    #[test]
-    fn the_log_is_bounded_on_disk_and_when_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("log");
-        assert_eq!(read_history(&log).unwrap(), b"");
-        let mut file = File::options().create(true).append(true).open(&log).unwrap();
-        let line = [b'x'; 99];
-        for _ in 0..(3 * CONSOLE_LOG_BYTES_MAX / 100) {
-            file.write_all(&line).unwrap();
-            file.write_all(b"\n").unwrap();
-        }
-        files::trim(&log, CONSOLE_LOG_BYTES_MAX);
-        let blocks = std::fs::metadata(&log).unwrap().blocks() * 512;
-        assert!(blocks < CONSOLE_LOG_BYTES_MAX + (64 << 10), "{blocks} bytes on disk");
-        let text = read_history(&log).unwrap();
-        assert!(text.len() as u64 <= CONSOLE_LOG_BYTES_MAX && text.len() as u64 > CONSOLE_LOG_BYTES_MAX - 200);
-        assert!(text.starts_with(b"xxx") && text.ends_with(b"x\n"), "whole lines");
-        file.write_all(b"more\n").unwrap();
-        assert!(read_history(&log).unwrap().ends_with(b"x\nmore\n"), "output after a trim is kept");
-    }
-
-    #[test]
-    fn a_link_or_fifo_in_place_of_the_log_is_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        let (secret, log) = (dir.path().join("secret"), dir.path().join("log"));
-        std::fs::write(&secret, vec![b's'; 2 * CONSOLE_LOG_BYTES_MAX as usize]).unwrap();
-        let before = std::fs::metadata(&secret).unwrap().blocks();
-        let assert_rejected = |case: &str| {
-            assert!(read_history(&log).is_err(), "{case}");
-            files::trim(&log, CONSOLE_LOG_BYTES_MAX);
-            std::fs::remove_file(&log).unwrap();
-        };
-        std::os::unix::fs::symlink(&secret, &log).unwrap();
-        assert_rejected("a symbolic link");
-        std::fs::hard_link(&secret, &log).unwrap();
-        assert_rejected("a hard link");
-        rustix::fs::mknodat(rustix::fs::CWD, &log, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        assert_rejected("a FIFO, which would block the open");
-        assert_eq!(std::fs::metadata(&secret).unwrap().blocks(), before, "the link's target is not trimmed");
     }
 }

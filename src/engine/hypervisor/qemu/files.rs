@@ -48,8 +48,11 @@ pub(super) const MONITOR: &str = "qmp";
 pub(super) const CONSOLE: &str = "console";
 pub(super) const CONSOLE_INPUT: &str = "console.in";
 pub(super) const CONSOLE_LOG: &str = "console.out";
-/// The console's output on the nodes that a migrated guest has left.
+pub(super) const JOURNAL: &str = "console.journal";
+pub(super) const OLDER_JOURNAL: &str = "console.journal.old";
+/// The console's output in earlier starts, and on the nodes that a migrated guest has left.
 pub(super) const EARLIER_CONSOLE_LOG: &str = "console.earlier";
+pub(super) const EARLIER_TIMES: &str = "console.earlier.times";
 pub(super) const CHANNEL: &str = "channel";
 /// The prefix of the numbered sockets for jobs that exec in the VM.
 pub(super) const EXEC_SOCKET: &str = "visit";

@@ -15,6 +15,7 @@ mod block_job;
 mod boot_failure;
 mod catalog;
 mod console;
+mod console_history;
 mod cpu;
 mod devices;
 mod disk_chain;
@@ -51,7 +52,8 @@ pub use migration::{resume_job_vm, save_job_vm};
 pub use template::Template;
 
 use super::{
-    Capabilities, CpuSpec, Devices, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId,
+    Capabilities, ConsoleLog, CpuSpec, Devices, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback,
+    VmProcessId,
 };
 use async_trait::async_trait;
 use blixard_util::blocking;
@@ -195,13 +197,12 @@ impl Hypervisor for Qemu {
         "qemu"
     }
 
-    fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
-        let read = |name| console::read_history(&run_dir.join(name));
-        Ok(console::last_lines(&[read(files::EARLIER_CONSOLE_LOG)?, read(files::CONSOLE_LOG)?].concat()).to_vec())
+    fn console_log(&self, run_dir: &Path) -> std::io::Result<ConsoleLog> {
+        console_history::read(run_dir)
     }
 
-    fn prepend_console_log(&self, run_dir: &Path, text: &[u8]) -> std::io::Result<()> {
-        console::prepend_history(&run_dir.join(files::EARLIER_CONSOLE_LOG), text)
+    fn prepend_console_log(&self, run_dir: &Path, log: ConsoleLog) -> std::io::Result<()> {
+        console_history::prepend(run_dir, log)
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {

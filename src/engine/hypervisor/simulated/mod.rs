@@ -7,8 +7,8 @@ mod transfer;
 
 use super::migration::incomplete_error;
 use super::{
-    Capabilities, Console, CpuSpec, FenceSpec, GuestLink, Hypervisor, HypervisorError, Instance, LaunchSpec,
-    Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    Capabilities, Console, ConsoleLog, CpuSpec, FenceSpec, GuestLink, Hypervisor, HypervisorError, Instance,
+    LaunchSpec, Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
 };
 use async_trait::async_trait;
 use blixard_engine_host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
@@ -185,9 +185,9 @@ impl Hypervisor for Simulated {
         "simulated"
     }
 
-    fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
+    fn console_log(&self, run_dir: &Path) -> std::io::Result<ConsoleLog> {
         let is_alive = self.shared().vms.contains_key(run_dir);
-        Ok(if is_alive { b"simulated: there is no guest\n".to_vec() } else { Vec::new() })
+        Ok(if is_alive { ConsoleLog::new(b"simulated: there is no guest\n", 0) } else { ConsoleLog::default() })
     }
 
     async fn probe(&self, _run_as: Option<(u32, u32)>) -> Capabilities {

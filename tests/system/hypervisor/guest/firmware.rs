@@ -51,7 +51,7 @@ pub fn with_media(machine: LaunchSpec) -> LaunchSpec {
 
 pub async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: &str) {
     let mut console = instance.console().await.unwrap();
-    let log = || String::from_utf8_lossy(&qemu().console_log(&machine.run_dir).unwrap()).into_owned();
+    let log = || String::from_utf8_lossy(qemu().console_log(&machine.run_dir).unwrap().text()).into_owned();
     with_timeout(text, async {
         while !log().contains(text) {
             tokio::select! {

@@ -73,7 +73,7 @@ async fn agent_and_console_work_across_a_reboot() {
         }
     })
     .await;
-    let log = String::from_utf8_lossy(&qemu.console_log(&machine.run_dir).unwrap()).into_owned();
+    let log = String::from_utf8_lossy(qemu.console_log(&machine.run_dir).unwrap().text()).into_owned();
     assert!(log.contains("Linux version") && log.contains("blixard: ready"), "{log}");
 
     // A guest reset is not an exit, but a guest power-off is.

@@ -9,7 +9,7 @@ use crate::vm::devices::Backend;
 use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
-use blixard_engine_hypervisor::{Channel, Instance, LaunchSpec, MigrationChannels};
+use blixard_engine_hypervisor::{Channel, ConsoleLog, Instance, LaunchSpec, MigrationChannels};
 use blixard_engine_state::{DiskKey, Migration, Vm};
 use blixard_util::{blocking, failpoint};
 use bytes::Bytes;
@@ -51,13 +51,15 @@ pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration)
     }
     let mut control = receiver.connect(ChannelKind::Control).await?;
     let offer: Offer = read_message(&mut control, FRAME_TIMEOUT).await?;
-    let has_log = offer.has_log;
+    let Offer { has_log, has_log_times, .. } = offer;
     let seed = read_frame(&mut control, FRAME_TIMEOUT).await?;
     let (machine, instance) = confirmed(&mut control, receiver.transfer(offer, seed)).await?;
     if has_log {
-        let log = read_frame(&mut control, FRAME_TIMEOUT).await?;
+        let text = read_frame(&mut control, FRAME_TIMEOUT).await?;
+        let times = if has_log_times { read_frame(&mut control, FRAME_TIMEOUT).await? } else { Default::default() };
+        let log = ConsoleLog::decode(&text, &times, shared.engine.state().now().millis());
         let (hypervisor, run_dir) = (shared.hypervisor.clone(), machine.run_dir.clone());
-        if let Err(error) = blocking::run(move || hypervisor.prepend_console_log(&run_dir, &log)).await? {
+        if let Err(error) = blocking::run(move || hypervisor.prepend_console_log(&run_dir, log)).await? {
             blixard_util::warn!(vm = %vm.id, %error, "cannot keep the console's log");
         }
     }

@@ -82,8 +82,10 @@ impl Sender<'_> {
     /// Sends the log, which is complete now that the guest is stopped, and waits for the end of the connection.
     async fn send_log(&mut self, control: &mut Channel) -> Result<Infallible, String> {
         let (records, hypervisor, vm) = (self.shared.records.clone(), self.shared.hypervisor.clone(), self.vm.id.0);
-        let log = blocking::run(move || records.console_log(&*hypervisor, vm).unwrap_or_default()).await?;
-        write_frame(control, log.rchunks(LOG_BYTES_MAX).next().unwrap_or_default()).await?;
+        let mut log = blocking::run(move || records.console_log(&*hypervisor, vm).unwrap_or_default()).await?;
+        log.keep_last(LOG_BYTES_MAX);
+        write_frame(control, log.text()).await?;
+        write_frame(control, &log.encode_times()).await?;
         Err(closed(control).await)
     }
 
@@ -96,7 +98,7 @@ impl Sender<'_> {
         let record = self.shared.records.read(self.vm.id.0).map_err(|error| format!("cannot read its record: {error}"));
         let machine = record?.ok_or("its record is missing")?.machine;
         let seed = Seed::read(&machine).await.map_err(|error| format!("cannot read its cloud-init seed: {error}"))?;
-        let offer = Offer { hardware: Hardware::of(self.vm, machine), has_log: true };
+        let offer = Offer { hardware: Hardware::of(self.vm, machine), has_log: true, has_log_times: true };
         write_message(control, offer).await?;
         write_frame(control, &seed).await
     }

@@ -68,6 +68,9 @@ pub(super) struct Offer {
     /// A frame with the console's log follows a successful [`SendOutcome`].
     #[serde(default)]
     pub(super) has_log: bool,
+    /// Another frame has the log's times. An older target leaves it unread.
+    #[serde(default)]
+    pub(super) has_log_times: bool,
 }
 
 /// The source's last message. `Ok` promises that its guest stays stopped until the log decides.

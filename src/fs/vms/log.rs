@@ -1,0 +1,67 @@
+//! `vms/ID/log`, `timed-log` and `last-output`: the console's past output.
+
+use super::render;
+use crate::core::table::RequestContext;
+use blixard_engine_hypervisor::ConsoleLog;
+use blixard_text::time::rfc3339;
+use blixard_text::{Refusal, escaped};
+
+/// A guest that prints only newlines would otherwise make the file 26 times as large as its log.
+const TIMED_LINES_MAX: usize = 1 << 16;
+const LAST_LINES_MAX: usize = 10;
+const LAST_LINE_BYTES_MAX: usize = 1_000;
+/// The guest writes these before and after the output of an entry point.
+const OUTPUT_START: &str = "blixard: ready after ";
+const OUTPUT_END: &str = "blixard-guest: the entry point has ended";
+
+fn read(request: &RequestContext<'_>) -> Result<ConsoleLog, Refusal> {
+    request.server.host().console_log(render::vm(request)?.id)
+}
+
+pub(super) fn plain(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(String::from_utf8_lossy(read(request)?.text()).into_owned())
+}
+
+pub(super) fn timed(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let log = read(request)?;
+    let excess = log.lines().count().saturating_sub(TIMED_LINES_MAX);
+    let mut text = String::new();
+    for (time_ms, line) in log.lines().skip(excess) {
+        text.extend([&*rfc3339(time_ms), " ", &String::from_utf8_lossy(line)]);
+    }
+    Ok(text)
+}
+
+pub(super) fn last_output(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let text = anstream::adapter::strip_bytes(read(request)?.text()).into_vec();
+    Ok(lines_before_end(&String::from_utf8_lossy(&text), render::vm(request)?.is_active()))
+}
+
+/// Empty unless an entry point has ended in the last boot that is over.
+fn lines_before_end(log: &str, is_booting_again: bool) -> String {
+    let Some((before, after)) = log.rsplit_once(OUTPUT_END) else { return String::new() };
+    if after.matches(OUTPUT_START).count() > usize::from(is_booting_again) {
+        return String::new();
+    }
+    let newest_first = before.lines().rev().take_while(|line| !line.contains(OUTPUT_START)).take(LAST_LINES_MAX);
+    let mut text = String::new();
+    for line in Vec::from_iter(newest_first).into_iter().rev() {
+        let shown = line.get(..line.floor_char_boundary(LAST_LINE_BYTES_MAX)).unwrap_or_default();
+        text.extend([&escaped(shown.trim_end()), "\n"]);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_output_is_that_of_the_boot_that_failed() {
+        let failed = format!("kernel\n{OUTPUT_START}1s\r\nbad option\r\n{OUTPUT_END} (1)\r\n");
+        assert_eq!(lines_before_end(&failed, false), "bad option\n");
+        let restarted = format!("{failed}{OUTPUT_START}1s\r\ncannot mount\r\n");
+        assert_eq!(lines_before_end(&restarted, true), "bad option\n");
+        assert_eq!(lines_before_end(&restarted, false), "");
+    }
+}
