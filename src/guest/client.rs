@@ -2,7 +2,7 @@
 //! commands' output and exit status.
 
 use super::exec_protocol::{GuestCommandSpec, GuestExit};
-use super::service::Supervisor;
+use super::service::{ServiceOutput, Supervisor};
 use super::session::{SessionSpec, WindowSize};
 use super::{MSIZE, handshake};
 pub use blixard_ninep::client::ClientError;
@@ -145,6 +145,12 @@ impl GuestClient {
     /// ENOENT if the agent is too old to have one.
     pub async fn supervisor(&self) -> Result<Supervisor, ClientError> {
         Ok(Supervisor { file: self.0.open("service", open::READ_WRITE).await?, received: Vec::new() })
+    }
+
+    /// # Errors
+    /// ENOENT if the agent is too old to have the file.
+    pub async fn service_output(&self) -> Result<ServiceOutput, ClientError> {
+        self.0.open("output", open::READ_WRITE).await.map(ServiceOutput)
     }
 
     /// Starts a job. The guest kills it when this connection closes.

@@ -9,6 +9,7 @@
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
 //!   /service       in a container's VM, a connection to the supervisor of its entry point
+//!   /output        likewise, for the output of that entry point
 //!   /exec/new      write a command, then read its number from the same open file
 //!   /exec/session  the same for an exec session, which lasts until this file is closed
 //!   /exec/N/ctl    signal NUMBER: signal all its processes; end: close stdin; resize COLUMNSxROWS
@@ -22,7 +23,7 @@
 //! - [`handshake`]: the exchange that starts a connection on a connectionless channel
 //! - [`exec_protocol`]: the line formats of a command and its exit status
 //! - [`session`]: the line format of an exec session's command
-//! - [`service`]: the messages of `/service`
+//! - [`service`]: the messages of `/service` and `/output`
 //! - [`ssh_keys`]: changes to the default user's SSH keys
 //! - [`tree`]: connects the guest's mount of the tree to its server
 //! - [`client`]: the host's side

@@ -2,6 +2,9 @@
 //!
 //! The supervisor sends one [`Message`] per line. The host answers a request with a sparse file: extents that each have
 //! an [`ExtentHeader`]. On a new connection, the supervisor starts its preparations over or repeats its status.
+//!
+//! The entry point's output has a connection of its own, `/output`. Each frame is a 32-bit little-endian length and
+//! that much output. The host answers with one byte once it has stored the frame.
 
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ pub const UNFILLED_MARKER: &str = ".blixard-unfilled";
 /// As [`Settings::system`], the one that the disk ran when that was last None.
 pub const RESTORED_SYSTEM: &str = "restored";
 pub const BLOCK_BYTES: usize = 4096;
+pub const FRAME_BYTES_MAX: usize = 64 << 10;
 const LINE_BYTES_MAX: u32 = 32 << 10;
 /// It allows for a guest that is writing to a slow disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -37,6 +41,8 @@ pub struct Settings {
     pub first_system: String,
     /// The SHA-256 of the image to run. None keeps the one that the disk has.
     pub system: Option<String>,
+    /// The host reads `/output`. Otherwise the entry point's output goes to the serial port.
+    pub is_output_read: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +58,7 @@ impl Settings {
         let mut own = vec![("first-system", self.first_system.clone())];
         own.extend(self.system.clone().map(|system| ("system", system)));
         own.extend(self.is_pid1.map(|is_pid1| ("pid1", is_pid1.to_string())));
+        own.push(("output-read", self.is_output_read.to_string()));
         own.extend(self.unmounted.iter().map(|path| ("unmounted", path.clone())));
         own.extend(self.last_mounted.iter().map(|path| ("last-mounted", path.clone())));
         for Mount { serial, path, is_read_only } in &self.mounts {
@@ -70,6 +77,7 @@ impl Settings {
                 "first-system" => settings.first_system = value.to_owned(),
                 "system" => settings.system = Some(value.to_owned()),
                 "pid1" => settings.is_pid1 = value.parse().ok(),
+                "output-read" => settings.is_output_read = value == "true",
                 "unmounted" => settings.unmounted.push(value.to_owned()),
                 "last-mounted" => settings.last_mounted.push(value.to_owned()),
                 "mount" | "mount-ro" => {
@@ -179,6 +187,36 @@ impl Supervisor {
     }
 }
 
+/// The host's end of `/output`.
+pub struct ServiceOutput(pub(crate) ClientFile);
+
+impl ServiceOutput {
+    /// Waits without a timeout. The guest sends the frame again on each connection, until it is acknowledged.
+    pub async fn next(&self) -> Result<Vec<u8>, ClientError> {
+        let mut received = Vec::new();
+        loop {
+            if let Some((header, output)) = received.split_first_chunk() {
+                let length = u32::from_le_bytes(*header) as usize;
+                if length > FRAME_BYTES_MAX || output.len() > length {
+                    return Err(ClientError::Protocol("the guest's supervisor sent a malformed frame".to_owned()));
+                }
+                if output.len() == length {
+                    return Ok(output.to_vec());
+                }
+            }
+            let more = self.0.read(0).await?;
+            if more.is_empty() {
+                return Err(ClientError::Closed("the guest's entry point has ended".to_owned()));
+            }
+            received.extend(more);
+        }
+    }
+
+    pub async fn acknowledge(&self) -> Result<(), ClientError> {
+        self.0.write_with_timeout(Some(WRITE_TIMEOUT), 0, &[0]).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,6 +234,7 @@ mod tests {
                 last_mounted: vec![text.clone()],
                 first_system: "a".into(),
                 system: Some("b".into()),
+                is_output_read: flag,
             };
             prop_assert!(Settings::decode(&settings.encode().unwrap()) == Some(settings));
 

@@ -5,6 +5,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use blixard_guest::client::GuestClient;
+use bytes::Bytes;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -127,6 +128,10 @@ pub trait GuestLink: Send + Sync {
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
     /// Attaches to the live serial console. Earlier output is not replayed.
     async fn console(&self) -> Result<Console, HypervisorError>;
+    /// Adds output that has bypassed the serial port to the console and its log.
+    async fn add_to_console(&self, _output: Bytes) -> Result<(), HypervisorError> {
+        Ok(())
+    }
 }
 
 /// Changes the devices of a running VM. Each call is idempotent. `Permanent` means that the change was not made; after

@@ -33,6 +33,7 @@ enum GuestFile {
     Ctl,
     Freeze,
     Service,
+    Output,
     New,
     NewSession,
     CommandCtl,
@@ -66,6 +67,7 @@ const ROWS: &[GuestFileRow] = &[
     GuestFileRow(11, EXEC, "session", GuestFile::NewSession),
     GuestFileRow(12, ROOT, "freeze", GuestFile::Freeze),
     GuestFileRow(13, ROOT, "service", GuestFile::Service),
+    GuestFileRow(14, ROOT, "output", GuestFile::Output),
 ];
 
 /// The commands of one host connection, by number.
@@ -320,7 +322,9 @@ impl Tree for GuestTree {
         let (row, _) = self.find(qid_path)?;
         let (kind, mode) = match row.3 {
             GuestFile::Dir => (FileKind::Directory, 0o500),
-            GuestFile::New | GuestFile::NewSession | GuestFile::Service => (FileKind::Stream, 0o600),
+            GuestFile::New | GuestFile::NewSession | GuestFile::Service | GuestFile::Output => {
+                (FileKind::Stream, 0o600)
+            }
             GuestFile::Ctl | GuestFile::Freeze | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
             GuestFile::In => (FileKind::File, 0o200),
             GuestFile::Out | GuestFile::Err => (FileKind::File, 0o400),
@@ -361,8 +365,9 @@ impl Tree for GuestTree {
 
     fn open(&self, _: &Caller, qid_path: QidPath, _: OpenMode) -> Result<OpenedFile, Refusal> {
         let (row, number) = self.find(qid_path)?;
-        if row.3 == GuestFile::Service {
-            return Ok(OpenedFile { handle: Arc::new(Relay::default()), stream: false, commands: false });
+        if matches!(row.3, GuestFile::Service | GuestFile::Output) {
+            let relay = if row.3 == GuestFile::Service { Relay::to_supervisor() } else { Relay::to_output() };
+            return Ok(OpenedFile { handle: Arc::new(relay), stream: false, commands: false });
         }
         let starter = Arc::new(Starter { tree: self.clone(), reply: Mutex::default(), session: AtomicU64::new(0) });
         let handle = Arc::new(GuestFileHandle {

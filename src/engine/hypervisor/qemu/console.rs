@@ -6,7 +6,7 @@
 //! Each time the file has grown by a fraction of the limit, older blocks are freed by punching a hole. Unlike rewriting
 //! the file, this cannot lose concurrent output. While the daemon is down, the file grows without limit.
 
-use super::console_history::{Journal, modified_ms};
+use super::console_history::{Journal, epoch_ms, modified_ms};
 use super::file_watch::{FileWatcher, WatchedFile};
 use super::files;
 use crate::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
@@ -17,9 +17,10 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, lchown};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::pipe;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, oneshot};
 
 static CONSOLE: TaskKind = TaskKind::new("console");
 
@@ -42,11 +43,15 @@ pub(super) fn create_files(run_dir: &Path, owner: Option<(u32, u32)>) -> io::Res
     lchown(pending_input, uid, gid).and_then(|()| lchown(log, uid, gid))
 }
 
+/// Output that has bypassed the serial port, and whom to tell once it is in the log.
+type Addition = (Bytes, oneshot::Sender<()>);
+
 /// The connection to a console.
 #[derive(Debug)]
 pub(super) struct SerialConsole {
     output: broadcast::Sender<Bytes>,
     input: mpsc::Sender<Bytes>,
+    additions: mpsc::Sender<Addition>,
     pub(super) task: LinkedTask,
 }
 
@@ -58,14 +63,21 @@ impl SerialConsole {
         let fifo = pipe::Sender::from_file(fifo)?;
         let (output, _) = broadcast::channel(OUTPUT_CHUNKS_MAX);
         let (input, pending_input) = mpsc::channel(INPUT_CHUNKS_MAX);
+        let (additions, pending_additions) = mpsc::channel(1);
         let mut log = ConsoleTail::open(watcher, run_dir, output.clone())?;
         let task = CONSOLE.link(async move {
             tokio::select! {
-                Err(error) = log.follow() => Err(format!("cannot read the console: {error}")),
+                Err(error) = log.follow(pending_additions) => Err(format!("cannot read the console: {error}")),
                 () = forward_input(fifo, pending_input) => Ok(()),
             }
         });
-        Ok(SerialConsole { output, input, task })
+        Ok(SerialConsole { output, input, additions, task })
+    }
+
+    pub(super) async fn add(&self, output: Bytes) -> Result<(), HypervisorError> {
+        let (stored, is_stored) = oneshot::channel();
+        self.additions.send((output, stored)).await.map_err(|_| HypervisorError::Gone)?;
+        is_stored.await.map_err(|_| HypervisorError::Gone)
     }
 
     pub(super) fn open(&self) -> Result<Console, HypervisorError> {
@@ -119,16 +131,34 @@ impl ConsoleTail {
         Ok(tail)
     }
 
-    async fn follow(&mut self) -> io::Result<()> {
+    async fn follow(&mut self, mut additions: mpsc::Receiver<Addition>) -> io::Result<()> {
         loop {
             files::trim(&self.path, CONSOLE_LOG_BYTES_MAX);
             let trimmed_at = self.offset;
             while self.offset - trimmed_at < TRIM_EVERY_BYTES {
-                if !self.watched.changed().await.map_err(io::Error::other)? {
-                    return Ok(());
-                }
+                let addition = tokio::select! {
+                    changed = self.watched.changed() => match changed.map_err(io::Error::other)? {
+                        true => None,
+                        false => return Ok(()),
+                    },
+                    Some(addition) = additions.recv() => Some(addition),
+                };
                 self.broadcast_new()?;
+                if let Some((output, stored)) = addition {
+                    self.add(&output);
+                    let _nobody_waits = stored.send(());
+                }
             }
+        }
+    }
+
+    fn add(&mut self, output: &Bytes) {
+        self.record_time();
+        if let Err(error) = self.journal.append(self.offset, epoch_ms(SystemTime::now()), output) {
+            blixard_util::debug!(%error, "cannot store a service's output");
+        }
+        for chunk in output.chunks(CHUNK_BYTES_MAX) {
+            let _has_no_readers = self.output.send(output.slice_ref(chunk));
         }
     }
 

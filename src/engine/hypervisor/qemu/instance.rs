@@ -19,6 +19,7 @@ use blixard_engine_host::net::Port;
 use blixard_engine_host::process::Process;
 use blixard_guest::client::GuestClient;
 use blixard_util::task::{LinkedTask, TaskKind};
+use bytes::Bytes;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -475,6 +476,10 @@ impl GuestLink for QemuInstance {
 
     async fn console(&self) -> Result<Console, HypervisorError> {
         self.console.as_ref().map_err(Clone::clone)?.open()
+    }
+
+    async fn add_to_console(&self, output: Bytes) -> Result<(), HypervisorError> {
+        self.console.as_ref().map_err(Clone::clone)?.add(output).await
     }
 }
 

@@ -1,17 +1,15 @@
-//! Runs a container's entry point, copies its output to the console, and stops it.
+//! Runs a container's entry point, and stops it.
 
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use blixard_guest::container::ContainerConfig;
+use blixard_guest::service::Settings;
 use nix::sys::signal::Signal;
-use rustix::fs::Mode;
-use rustix::termios::{InputModes, OptionalActions, tcdrain, tcgetattr, tcsetattr};
-use tokio::io::AsyncReadExt;
-use tokio::net::unix::pipe;
 
+use super::output::Output;
 use super::processes::{Process, Processes};
 use super::{pid1, with_context};
 use crate::account::{self, Account};
@@ -21,20 +19,19 @@ use crate::subprocess::{OWN_BINARY, say};
 /// Docker's numbers, which are glibc's.
 const SIGRTMIN: i32 = 34;
 const SIGRTMAX: i32 = 64;
-/// The capacity of a pipe.
-const OUTPUT_BYTES: usize = 64 << 10;
 
 pub(super) struct EntryPoint {
     /// Its standard input stays open, so that an image whose command is a shell keeps running.
     child: Child,
     processes: Processes,
-    output: pipe::Receiver,
+    output: Output,
     stop_signal: i32,
 }
 
 impl EntryPoint {
     /// None if there is no command.
-    pub(super) fn start(config: &ContainerConfig, is_pid1: bool) -> io::Result<Option<EntryPoint>> {
+    pub(super) fn start(config: &ContainerConfig, settings: &Settings) -> io::Result<Option<EntryPoint>> {
+        let is_pid1 = settings.is_pid1.unwrap_or_else(pid1::is_needed);
         let argv = config.argv(&[]);
         let Some((program, arguments)) = argv.split_first() else { return Ok(None) };
         let mut command = account::command(&config.user, program);
@@ -48,12 +45,7 @@ impl EntryPoint {
         command.env("HOSTNAME", &*rustix::system::uname().nodename().to_string_lossy());
         command.env("HOME", Account::of(&config.user)?.home).envs(config.variables());
 
-        // Only a console that is no terminal fails here.
-        let _ = disable_flow_control();
-        let (writer, output) = pipe::pipe()?;
-        let writer = writer.into_blocking_fd()?;
-        // A service that has dropped its privileges may open /dev/stdout.
-        rustix::fs::fchmod(&writer, Mode::from_raw_mode(0o622))?;
+        let (output, writer) = Output::open(settings.is_output_read)?;
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let processes = Processes::adopt()?;
         let spawned = if is_pid1 { pid1::spawn(&mut command) } else { command.spawn() };
@@ -66,49 +58,18 @@ impl EntryPoint {
     pub(super) async fn run(mut self, stop: impl Future) -> io::Result<()> {
         let main = Process(self.child.id());
         let status = tokio::select! {
-            status = show_output_during(&mut self.output, self.processes.wait_for(main)) => status,
+            status = self.output.during(self.processes.wait_for(main)) => status,
             _ = stop => {
                 let stopped = self.processes.stop(main, self.stop_signal, rustix::fs::sync);
-                show_output_during(&mut self.output, stopped).await;
+                self.output.during(stopped).await;
+                self.output.finish().await;
                 return Ok(());
             }
         };
+        self.output.finish().await;
         say(&format!("the entry point has ended ({status})"));
         if status.success() { Ok(()) } else { Err(io::Error::other(describe(status))) }
     }
-}
-
-async fn show_output_during<T>(output: &mut pipe::Receiver, work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
-    let mut buffer = vec![0; OUTPUT_BYTES];
-    loop {
-        tokio::select! {
-            Ok(count @ 1..) = output.read(&mut buffer) => show(&buffer, count),
-            outcome = &mut work => {
-                // Its children may keep the pipe open.
-                let count = rustix::io::read(&*output, &mut *buffer).unwrap_or(0);
-                show(&buffer, count);
-                return outcome;
-            }
-        }
-    }
-}
-
-fn show(buffer: &[u8], count: usize) {
-    // The service must go on without a console.
-    let _ = io::stderr().write_all(buffer.get(..count).unwrap_or_default());
-}
-
-/// Ctrl-S on the console would block the service's output.
-fn disable_flow_control() -> io::Result<()> {
-    let mut settings = tcgetattr(io::stderr())?;
-    settings.input_modes.remove(InputModes::IXON);
-    Ok(tcsetattr(io::stderr(), OptionalActions::Now, &settings)?)
-}
-
-/// Waits until the host has the last lines.
-pub(super) fn flush_console() {
-    let _no_terminal = tcdrain(io::stderr());
 }
 
 fn describe(status: ExitStatus) -> String {

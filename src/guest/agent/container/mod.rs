@@ -3,6 +3,7 @@
 mod entry_point;
 mod first_files;
 mod host;
+mod output;
 pub(super) mod pid1;
 mod prepare;
 mod processes;
@@ -31,6 +32,7 @@ const BUSYBOX: &str = "/.blixard/busybox";
 const PRIVATE_DIR: &str = "/.blixard/private";
 const SETTINGS_FILE: &str = "/.blixard/private/settings";
 const SUPERVISOR_SOCKET: &str = "/.blixard/private/supervisor";
+const OUTPUT_SOCKET: &str = "/.blixard/private/output";
 /// The device files whose drivers the kernel loads when they are opened, with their minor numbers.
 const MISC_DEVICES: [(&str, u32); 2] = [("/dev/fuse", 229), ("/dev/net/tun", 200)];
 const MISC_MAJOR: u32 = 10;

@@ -1,7 +1,8 @@
-//! The agent's `/service`, which relays between the host and the supervisor. That is a process of its own, so that the
-//! entry point outlives an agent that is killed.
+//! The agent's `/service` and `/output`, which relay between the host and the supervisor. That is a process of its own,
+//! so that the entry point outlives an agent that is killed.
 
 use std::io;
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
 use blixard_fs_tree::{Completion, Handle};
@@ -12,23 +13,43 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, OnceCell};
 
 use super::watch::NewFiles;
-use super::{PRIVATE_DIR, SUPERVISOR_SOCKET};
+use super::{OUTPUT_SOCKET, PRIVATE_DIR, SUPERVISOR_SOCKET};
 
 /// The host never reads and writes at once.
-#[derive(Clone, Default)]
-pub(crate) struct Relay(Arc<OnceCell<Mutex<UnixStream>>>);
+#[derive(Clone)]
+pub(crate) struct Relay {
+    socket: &'static str,
+    stream: Arc<OnceCell<Mutex<UnixStream>>>,
+}
 
 impl Relay {
+    pub(crate) fn to_supervisor() -> Relay {
+        Relay { socket: SUPERVISOR_SOCKET, stream: Arc::default() }
+    }
+
+    pub(crate) fn to_output() -> Relay {
+        Relay { socket: OUTPUT_SOCKET, stream: Arc::default() }
+    }
+
     async fn stream(&self) -> Result<&Mutex<UnixStream>, Refusal> {
-        self.0.get_or_try_init(connect).await.map_err(failed)
+        self.stream.get_or_try_init(|| connect(self.socket)).await.map_err(failed)
     }
 }
 
+/// For the supervisor's end.
+pub(super) fn listen(socket: &str) -> io::Result<UnixListener> {
+    // The agent connects as soon as the name exists.
+    let unready = format!("{socket}.new");
+    let listener = UnixListener::bind(&unready)?;
+    std::fs::rename(unready, socket)?;
+    Ok(listener)
+}
+
 /// The agent and the supervisor start together.
-async fn connect() -> io::Result<Mutex<UnixStream>> {
+async fn connect(socket: &str) -> io::Result<Mutex<UnixStream>> {
     let new_files = NewFiles::watch(&[PRIVATE_DIR])?;
     loop {
-        match UnixStream::connect(SUPERVISOR_SOCKET).await {
+        match UnixStream::connect(socket).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => new_files.next().await,
             connected => return connected.map(Mutex::new),
         }

@@ -3,18 +3,18 @@
 use std::convert::Infallible;
 use std::fs;
 use std::io;
-use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_guest::service::{Message, Settings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::entry_point::{EntryPoint, flush_console};
+use super::entry_point::EntryPoint;
 use super::host::Host;
+use super::output::flush_console;
 use super::watch::{DeviceEvents, NewFiles};
 use super::{
-    SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, kernel_argument, pid1, prepare, systems, volumes,
+    SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, kernel_argument, prepare, relay, systems, volumes,
 };
 use crate::subprocess::say;
 
@@ -23,10 +23,7 @@ const STEADY_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) fn run() -> io::Result<ExitCode> {
     let _done_by_the_agent = add_kernel_interfaces();
-    // The agent connects as soon as the name exists.
-    let unready = format!("{SUPERVISOR_SOCKET}.new");
-    let listener = UnixListener::bind(&unready)?;
-    fs::rename(unready, SUPERVISOR_SOCKET)?;
+    let listener = relay::listen(SUPERVISOR_SOCKET)?;
 
     // The host of an older release neither sends settings nor hears of a failure.
     let is_managed = kernel_argument("blixard.service").is_some();
@@ -61,7 +58,7 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     volumes::grow_all(&settings.mounts);
     // Docker creates them too.
     let unmounted = Vec::from_iter(settings.unmounted.iter().filter(|dir| fs::create_dir_all(dir).is_ok()));
-    let entry_point = EntryPoint::start(&config, settings.is_pid1.unwrap_or_else(pid1::is_needed))?;
+    let entry_point = EntryPoint::start(&config, settings)?;
     let ended = async {
         let Some(entry_point) = entry_point else {
             stop.recv().await;

@@ -2,6 +2,7 @@
 
 pub(crate) mod environment;
 mod files;
+mod output;
 
 use std::io;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use blixard_engine_adapters::AdapterError;
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::vm::ServiceStatus;
 use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
 use blixard_guest::client::{ClientError, GuestClient, is_unsupported};
@@ -58,7 +60,11 @@ impl ServiceFollower {
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let followed = match self.instance.guest().await {
-                Ok(guest) => self.follow(guest).await,
+                Ok(guest) => tokio::select! {
+                    biased;
+                    followed = self.follow(&guest) => followed,
+                    never = output::relay(&guest, &*self.instance) => match never {},
+                },
                 Err(HypervisorError::Gone) => return Ok(()),
                 // A simulated VM has no guest.
                 Err(HypervisorError::Permanent(_)) => Ok(()),
@@ -85,7 +91,7 @@ impl ServiceFollower {
     }
 
     /// Returns without an error only if the guest is too old to have a supervisor.
-    async fn follow(&self, guest: Arc<GuestClient>) -> Result<(), ServiceError> {
+    async fn follow(&self, guest: &GuestClient) -> Result<(), ServiceError> {
         let mut supervisor = match guest.supervisor().await {
             Err(error) if is_unsupported(&error) => return Ok(()),
             other => other?,
@@ -93,7 +99,7 @@ impl ServiceFollower {
         let mut messages = 0_usize;
         loop {
             let message = supervisor.next().await?;
-            self.handle(&guest, &supervisor, message).await?;
+            self.handle(guest, &supervisor, message).await?;
             messages = messages.saturating_add(1);
             if messages > PROMPT_MESSAGES_MAX {
                 tokio::time::sleep(THROTTLE_DELAY).await;
@@ -174,5 +180,7 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         last_mounted: vm.last_mounted().to_vec(),
         first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
         system: wanted_system(state, vm),
+        // Under older rules, the VM could move to a node that does not read it.
+        is_output_read: state.rules() >= RULES_CALLS,
     }
 }
