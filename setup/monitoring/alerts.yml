@@ -208,6 +208,13 @@ groups:
           summary: "A backup or verification of plan {{ $labels.plan }} has failed."
           description: "Its status gives the reason."
 
+      - alert: BlixardVmFileSystemFull
+        expr: blixard_vm_file_system_full == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.path }} of VM {{ $labels.vm }} is nearly full."
+          description: "The warning in the VM's status says what to grow."
+
       - alert: BlixardBackupOverdue
         expr: max by (job, plan) (blixard_cluster_backup_overdue) == 1
         labels: {severity: warning}

@@ -4,6 +4,7 @@
 use super::exec_protocol::{GuestCommandSpec, GuestExit};
 use super::service::{ServiceOutput, Supervisor};
 use super::session::{SessionSpec, WindowSize};
+use super::usage::{self, GuestUsage};
 use super::{MSIZE, handshake};
 pub use blixard_ninep::client::ClientError;
 use blixard_ninep::client::{Client, ClientFile, Follow};
@@ -137,6 +138,14 @@ impl GuestClient {
         let write =
             async { self.0.open("freeze", open::WRITE_ONLY).await?.write_with_timeout(None, 0, verb.as_bytes()).await };
         tokio::time::timeout(timeout, write).await.unwrap_or(Err(ClientError::TimedOut(timeout)))
+    }
+
+    /// # Errors
+    /// ENOENT if the agent is too old to have the file.
+    pub async fn usage(&self) -> Result<GuestUsage, ClientError> {
+        let file = self.0.open("usage", open::READ_ONLY).await?;
+        let text = file.read_some(0, usage::TEXT_BYTES_MAX, Some(REQUEST_TIMEOUT)).await?;
+        GuestUsage::parse(&text).ok_or_else(|| ClientError::Protocol("the guest's usage is malformed".to_owned()))
     }
 
     /// Connects to the supervisor of a container's entry point.

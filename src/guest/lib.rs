@@ -3,11 +3,13 @@
 //!
 //! ```text
 //!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970;
+//!                  slew MS: let a container's clock gain or lose this much, gradually;
 //!                  reseed TEXT: rekey the kernel's random generator with this seed;
 //!                  has FEATURE: fails with EINVAL if the agent is too old for it;
 //!                  mount-tree, unmount-tree: the mount at /n/blixard
 //!   /freeze        freeze MS: freeze the file systems, for at most that long and until the connection closes;
 //!                  thaw: fails with ESTALE if they have not stayed frozen until now
+//!   /usage         the clock, and how full the file systems are
 //!   /service       in a container's VM, a connection to the supervisor of its entry point
 //!   /output        likewise, for the output of that entry point
 //!   /exec/new      write a command, then read its number from the same open file
@@ -26,6 +28,7 @@
 //! - [`service`]: the messages of `/service` and `/output`
 //! - [`ssh_keys`]: changes to the default user's SSH keys
 //! - [`tree`]: connects the guest's mount of the tree to its server
+//! - [`usage`]: the format of `/usage`
 //! - [`client`]: the host's side
 //! - the crate in `agent/`: the guest's side, the program `blixard-guest`
 
@@ -42,6 +45,7 @@ pub mod session;
 pub mod ssh_keys;
 pub mod tree;
 pub mod trust;
+pub mod usage;
 
 /// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
 /// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.

@@ -174,6 +174,7 @@ impl NodeRuntime<'_> {
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
         agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;
         agent.start_usage_sampler(supervisor).map_err(ServeError::Failed)?;
+        agent.start_guest_sampler(supervisor).map_err(ServeError::Failed)?;
         let images = agent.clone();
         let follow_images = move |stop| images.clone().watch_images(stop);
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;

@@ -646,6 +646,7 @@ impl Model {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }
+            VmReport::FileSystems(_) => panic!("services have their own tests"),
             VmReport::GrowFailed { .. } => panic!("calls have their own model"),
             VmReport::Idle | VmReport::Wake => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),

@@ -237,6 +237,7 @@ fn table_is_complete_and_closed() {
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}
         VmReport::Hardware(_)
         | VmReport::GrowFailed { .. }
+        | VmReport::FileSystems(_)
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }
         | VmReport::Irreversible { .. }

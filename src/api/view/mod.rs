@@ -40,8 +40,8 @@ pub use spec::{JobSpec, VmSpec};
 pub use usage::UsageRow;
 pub use user::{Resources, Role, User};
 pub use vm::{
-    Attachment, CloudInit, DesiredState, DeviceState, DiskWrite, Machine, MigrationPhase, Nic, ServiceState, Vm, VmRow,
-    VmState,
+    Attachment, CloudInit, DesiredState, DeviceState, DiskWrite, FileSystem, Machine, MigrationPhase, Nic,
+    ServiceState, Vm, VmRow, VmState,
 };
 pub use volume::{Storage, Volume, VolumeState};
 pub use workspace::{Workspace, WorkspaceState};

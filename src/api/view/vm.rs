@@ -74,6 +74,9 @@ pub struct Vm {
     pub failures: u32,
     /// Its memory is being saved because it is idle.
     pub falling_asleep: bool,
+    /// The writable file systems on its guest's disks, to within one percent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub file_systems: Vec<FileSystem>,
     /// The image that it was created from, if `image=` has changed.
     #[serde(skip_serializing_if = "is_default")]
     pub first_image: Option<String>,
@@ -243,6 +246,21 @@ pub struct Machine {
     pub ha: String,
     pub image: String,
     pub memory: u64,
+}
+
+/// A file system in a guest.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FileSystem {
+    /// Its mount point.
+    pub path: String,
+    /// How full it is: the higher of the shares of its bytes and of its inodes.
+    pub percent: u8,
+    /// In bytes, without those that are reserved for root.
+    pub size: u64,
+    /// In bytes.
+    pub used: u64,
 }
 
 /// A volume as a device of a VM.

@@ -4,6 +4,7 @@ use super::Sample;
 use super::families::Families;
 use blixard_engine::local::host_metrics::VmUsage;
 use blixard_engine_state::Vm;
+use blixard_engine_state::vm::file_systems::FileSystem;
 use std::fmt;
 
 type Labels<'a> = [(&'static str, &'a str); 2];
@@ -63,5 +64,19 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     out.gauges("blixard_vm_guest_memory_used_bytes", "The memory that the guest reports as in use.", used)?;
     let cpu = series(&rows, |row| Some(row.usage.process?.cpu.as_secs_f64()));
     out.counters("blixard_vm_cpu_seconds", "The CPU time of the VM's process.", cpu)?;
+    write_file_systems(&rows, out)?;
     COUNTERS.iter().try_for_each(|(name, help, value)| out.counters(name, help, series(&rows, *value)))
+}
+
+fn write_file_systems(rows: &[Row<'_>], out: &mut Families<'_>) -> fmt::Result {
+    let series = |value: fn(&FileSystem) -> u64| {
+        rows.iter().flat_map(move |row| {
+            row.vm.file_systems().iter().map(move |one| ((row.labels(), [("path", &*one.path)]), value(one)))
+        })
+    };
+    let sizes = series(|one| one.size_bytes);
+    out.gauges("blixard_vm_file_system_size_bytes", "The size of a file system in the guest.", sizes)?;
+    out.gauges("blixard_vm_file_system_used_bytes", "The used part of it.", series(|one| one.used_bytes))?;
+    let full = series(|one| one.is_full.into());
+    out.gauges("blixard_vm_file_system_full", "1 if it is running out of bytes or inodes.", full)
 }

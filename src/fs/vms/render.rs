@@ -65,6 +65,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 /// The lines about what the VM is doing.
 fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
     let guest = if view.guest_ready { "ready" } else { "silent" };
+    let file_systems = Vec::from_iter(view.file_systems.iter().map(|one| format!("{}={}%", one.path, one.percent)));
     let text = KeyValues::new()
         .line("id", view.id)
         .optional_line("name", view.name.as_ref())
@@ -90,6 +91,7 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("started", view.started.as_ref())
         .optional_line("guest", vm.is_active().then_some(guest))
         .optional_line("service", view.service.as_ref())
+        .optional_line("file-systems", word_list(&file_systems))
         .optional_line("health", view.health.as_ref())
         .optional_line("health-action", health_action(vm))
         .optional_line("cloud-init", view.cloud_init.as_ref())

@@ -4,6 +4,7 @@ use super::{devices, warning};
 use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, non_empty, owned, strings};
 use blixard_api::view;
+use blixard_engine_state::vm::file_systems::FileSystem;
 use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
 use blixard_text::time::rfc3339;
 use std::borrow::Cow;
@@ -41,6 +42,7 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         guest_ready: vm.run.guest_ready,
         container: vm.is_container(),
         service: vm.service_state().map(Into::into),
+        file_systems: vm.file_systems().iter().map(file_system).collect(),
         health: vm.health().map(keyword),
         cloud_init: vm.cloud_init_shown().map(|report| keyword(report.status)),
         parent: owned(state.families.parent(Guest::Vm(vm.id))),
@@ -138,6 +140,15 @@ pub(super) fn snapshot(snapshot: &Snapshot) -> view::Snapshot {
         id: snapshot.id.0,
         image: snapshot.image().map(str::to_owned),
         memory: snapshot.memory.as_ref().map(|memory| memory.bytes()),
+    })
+}
+
+fn file_system(one: &FileSystem) -> view::FileSystem {
+    build!(view::FileSystem {
+        path: one.path.to_string(),
+        percent: one.percent(),
+        size: one.size_bytes,
+        used: one.used_bytes,
     })
 }
 

@@ -20,6 +20,7 @@ pub(super) fn after_verbs(request: &RequestContext<'_>, lines: &[AttrLine]) -> O
 pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
     let all = [
         pause_for_move(vm).map(str::to_owned),
+        full_file_systems(vm),
         unmet_constraint(state, vm),
         shared_node(state, vm),
         other_family(vm),
@@ -56,6 +57,22 @@ fn pause_for_move(vm: &Vm) -> Option<&'static str> {
     vm.is_paused_for_move().then_some(
         "it is paused while its disk switches to another storage, which needs its node's daemon and a quorum",
     )
+}
+
+fn full_file_systems(vm: &Vm) -> Option<String> {
+    let mut parts = Vec::new();
+    for full in vm.file_systems().iter().filter(|one| one.is_full) {
+        let is_volume = vm.effective_spec().service.mounts.iter().any(|mount| *mount.path == *full.path);
+        let growth = if is_volume {
+            "raise the size= of its volume"
+        } else if vm.is_container() {
+            "raise disk= and restart"
+        } else {
+            "grow its disk and the file system"
+        };
+        parts.push(format!("{}: delete files, or {growth}", full.describe()));
+    }
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 fn is_constrained(vm: &Vm) -> bool {

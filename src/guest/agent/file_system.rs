@@ -72,6 +72,11 @@ pub(super) fn grow_ext4(root: &std::fs::File, blocks: u64) -> rustix::io::Result
 /// Groups the mounts by superblock, newest superblock first. A file system on a loop device flushes into an older one,
 /// so freezing the older one first would deadlock.
 fn freeze_order(mounts: Vec<Mount>) -> Vec<Vec<Mount>> {
+    writable_superblocks(mounts).into_iter().rev().collect()
+}
+
+/// The mounts of each writable file system on a block device, oldest first.
+pub(super) fn writable_superblocks(mounts: Vec<Mount>) -> Vec<Vec<Mount>> {
     let mut superblocks: Vec<Vec<Mount>> = Vec::new();
     for mount in mounts.into_iter().filter(|mount| mount.is_writable && is_on_block_device(mount)) {
         match superblocks.iter_mut().find(|known| known.iter().any(|other| other.device == mount.device)) {
@@ -79,7 +84,6 @@ fn freeze_order(mounts: Vec<Mount>) -> Vec<Vec<Mount>> {
             None => superblocks.push(vec![mount]),
         }
     }
-    superblocks.reverse();
     superblocks
 }
 

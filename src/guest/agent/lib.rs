@@ -27,6 +27,7 @@ mod session;
 mod subprocess;
 mod tree;
 mod tree_mount;
+mod usage;
 
 use blixard_fs_ninep::serve_channel;
 use blixard_guest::handshake;

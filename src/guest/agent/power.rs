@@ -67,12 +67,19 @@ pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
             let now = Timespec { tv_sec: ms / 1_000, tv_nsec: ms % 1_000 * 1_000_000 };
             clock_settime(ClockId::Realtime, now).map_err(kernel_error)
         }
+        ("slew", ms) => {
+            let ms: i32 = ms.parse().map_err(|_| Refusal::invalid("invalid slew: expected milliseconds"))?;
+            // rustix and nix lack adjtimex(2). The runtime reaps the process.
+            let microseconds = (i64::from(ms) * 1_000).to_string();
+            let spawned = Command::new(super::container::BUSYBOX).args(["adjtimex", "-q", "-o", &microseconds]).spawn();
+            spawned.map(drop).map_err(|error| Refusal::fault(format!("cannot run adjtimex: {error}")))
+        }
         ("reseed", seed) => {
             super::random::reseed(seed).map_err(|error| Refusal::fault(format!("cannot reseed: {error}")))
         }
         ("unused", serial) => super::disks::check_unused(serial),
         _ => Err(Refusal::invalid(format!(
-            "invalid verb '{}': expected ping, poweroff, clock, reseed or unused",
+            "invalid verb '{}': expected ping, poweroff, clock, slew, reseed or unused",
             shown(verb)
         ))),
     }

@@ -34,6 +34,7 @@ enum GuestFile {
     Freeze,
     Service,
     Output,
+    Usage,
     New,
     NewSession,
     CommandCtl,
@@ -68,6 +69,7 @@ const ROWS: &[GuestFileRow] = &[
     GuestFileRow(12, ROOT, "freeze", GuestFile::Freeze),
     GuestFileRow(13, ROOT, "service", GuestFile::Service),
     GuestFileRow(14, ROOT, "output", GuestFile::Output),
+    GuestFileRow(15, ROOT, "usage", GuestFile::Usage),
 ];
 
 /// The commands of one host connection, by number.
@@ -240,10 +242,18 @@ fn text(data: &Bytes) -> Result<String, Refusal> {
     blixard_text::attrs::utf8(data).map(|text| text.trim().to_owned())
 }
 
+async fn read_usage(count: usize) -> Result<Bytes, Refusal> {
+    let measured = offload::run(super::usage::measure).await.flatten();
+    let mut text = Bytes::from(measured.map_err(|error| Refusal::fault(error.to_string()))?.print());
+    text.truncate(count);
+    Ok(text)
+}
+
 impl Handle for GuestFileHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let command = match self.file {
             GuestFile::New | GuestFile::NewSession => return self.starter.take_reply(),
+            GuestFile::Usage => return Completion::Later(Box::pin(read_usage(count))),
             GuestFile::Out | GuestFile::Err | GuestFile::Wait => self.tree.command(self.number),
             _ => return Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this file is write-only"))),
         };
@@ -328,7 +338,7 @@ impl Tree for GuestTree {
             GuestFile::Ctl | GuestFile::Freeze | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
             GuestFile::In => (FileKind::File, 0o200),
             GuestFile::Out | GuestFile::Err => (FileKind::File, 0o400),
-            GuestFile::Wait => (FileKind::Stream, 0o400),
+            GuestFile::Wait | GuestFile::Usage => (FileKind::Stream, 0o400),
         };
         let (size, version, mtime_ms, owner_uid, group_gid, nlink, cacheable) = (0, 0, 0, 0, 0, 1, false);
         let owner = "root".to_owned();

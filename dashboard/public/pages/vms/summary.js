@@ -7,6 +7,7 @@ import { Chart } from "../../ui/chart.js";
 import { el } from "../../ui/element.js";
 import { h } from "../../vendor/preact.js";
 import { About } from "./about.js";
+import { FileSystems } from "./file-systems.js";
 
 /** `lines` maps each label to its column in `usage`. */
 const CHARTS = /** @type {const} */ ([
@@ -28,6 +29,7 @@ export function Summary({ object, vm }) {
         const series = Object.entries(lines).map(([label, column]) => ({ label, rows, column }));
         return h(Chart, { title, unit, series, emptyText });
       }),
+      h(FileSystems, { object, vm }),
     ),
   );
 }

@@ -26,7 +26,8 @@ impl Sentence {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         let headline = format!("{}: {subject} {}", state.cluster().unwrap_or_default(), predicate(event));
         let is_alarm = event.ends_with("failed")
-            || matches!(event, "lost" | "dead" | "unhealthy" | "trouble" | "damaged" | "backup-overdue" | "timed-out");
+            || matches!(event, "lost" | "dead" | "unhealthy" | "trouble" | "damaged" | "backup-overdue" | "timed-out")
+            || event == "file-system-full";
         Sentence { headline, detail, is_alarm }
     }
 }
@@ -84,6 +85,8 @@ fn predicate(event: &str) -> String {
         "dead" => "has failed for the last time",
         "trouble" => "has a problem",
         "trouble-over" => "has recovered",
+        "file-system-full" => "is running out of space",
+        "file-system-freed" => "has free space again",
         "guest-ready" => "has booted",
         "guest-reset" => "is rebooting",
         "unassigned" => "has left its node",

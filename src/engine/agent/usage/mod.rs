@@ -7,6 +7,7 @@ pub(super) use history::UsageHistory;
 
 use super::Agent;
 use super::metrics::{self, Errors, Meters};
+use super::vm::guest_sampler;
 use blixard_engine::Engine;
 use blixard_engine_host::stats;
 use blixard_engine_state::NodeId;
@@ -34,6 +35,19 @@ impl Agent {
             }
         };
         supervisor.start("usage-sampler", RestartPolicy::VITAL, start)
+    }
+
+    /// Starts the task that follows the file systems and the clocks of the guests.
+    pub fn start_guest_sampler(&self, supervisor: &Supervisor) -> Result<(), String> {
+        let shared = self.0.clone();
+        let start = move |stop: CancellationToken| {
+            let shared = shared.clone();
+            async move {
+                stop.run_until_cancelled(guest_sampler::run(&shared)).await;
+                Ok(())
+            }
+        };
+        supervisor.start("guest-sampler", RestartPolicy::VITAL, start)
     }
 }
 

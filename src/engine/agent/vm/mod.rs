@@ -6,6 +6,7 @@ mod decide;
 mod devices;
 mod directory;
 mod guest_clock;
+pub(super) mod guest_sampler;
 pub(super) mod hardware;
 mod hot_plug;
 pub(super) mod migration;

@@ -365,6 +365,7 @@ impl fmt::Display for VmReport {
             VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::Idle => f.write_str("idle"),
+            VmReport::FileSystems(all) => write!(f, "file-systems count={}", all.len()),
             VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),
             VmReport::Wake => f.write_str("wake"),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),

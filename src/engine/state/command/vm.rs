@@ -271,6 +271,8 @@ pub enum VmReport {
     Wake,
     /// An attempt to grow the root disk has failed while a caller waits. The VM's error has the reason.
     GrowFailed { bytes: u64 },
+    /// The guest has measured its file systems.
+    FileSystems(Vec<crate::vm::file_systems::FileSystem>),
 }
 
 impl VmReport {
@@ -292,9 +294,9 @@ impl VmReport {
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
-            VmReport::GrowFailed { .. } | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => {
-                RULES_CALLS
-            }
+            VmReport::FileSystems(_)
+            | VmReport::GrowFailed { .. }
+            | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }
                 if file.xxh3.is_some() =>

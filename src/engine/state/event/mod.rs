@@ -168,6 +168,8 @@ pub enum EventKind {
     /// The entry point of a container has reached this state.
     Service(Arc<str>),
     Asleep,
+    /// Says which of a guest's file systems has filled up. Empty if none is full any more.
+    FileSystemFull(Arc<str>),
 }
 
 impl EventKind {
@@ -177,6 +179,10 @@ impl EventKind {
 
     pub(super) fn trouble(message: &str) -> EventKind {
         EventKind::Trouble(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
+    }
+
+    pub(super) fn file_system_full(message: &str) -> EventKind {
+        EventKind::FileSystemFull(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
     pub(super) fn operation_ended(kind: OperationKind, outcome: Result<(), &str>) -> EventKind {
@@ -204,6 +210,7 @@ impl EventKind {
             EventKind::Failed(_) => Cow::Owned(EventKind::Failed(Arc::default())),
             EventKind::Trouble(_) => Cow::Owned(EventKind::Trouble(Arc::default())),
             EventKind::Waiting(_) => Cow::Owned(EventKind::Waiting(Arc::default())),
+            EventKind::FileSystemFull(_) => Cow::Owned(EventKind::FileSystemFull(Arc::default())),
             EventKind::Dead(_) => Cow::Owned(EventKind::Dead(Arc::default())),
             EventKind::Health(state, _) => Cow::Owned(EventKind::Health(*state, Arc::default())),
             EventKind::DiskJob(DiskJobEvent::Failed, _) => {
@@ -373,6 +380,8 @@ impl fmt::Display for EventKind {
             EventKind::KeyChanged => f.write_str("key changed"),
             EventKind::Tofu(event) => write!(f, "{event}"),
             EventKind::RulesRaised(rules) => write!(f, "rules {rules}"),
+            EventKind::FileSystemFull(message) if message.is_empty() => f.write_str("file system freed"),
+            EventKind::FileSystemFull(message) => write!(f, "file system full: {message}"),
             EventKind::Service(state) => write!(f, "service {state}"),
             EventKind::CloudInit(status) => write!(f, "cloud-init {status}"),
             EventKind::Cordoned => f.write_str("cordoned"),

@@ -6,6 +6,7 @@
 use crate::backup::BackupRecord;
 use crate::operation::{LastOutcomes, Relocation, VmOperations};
 use crate::vm::device::{Devices, Plug};
+use crate::vm::file_systems::FileSystem;
 use crate::vm::ssh_keys::SshKeyChanges;
 use crate::vm::{LastBoot, Retries, Run, ServiceStatus, VmHealth};
 use crate::{
@@ -141,6 +142,8 @@ pub(crate) struct StoredVm {
     is_failing_over: bool,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     data_places: Option<Arc<LastBoot>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    file_systems: Arc<[FileSystem]>,
 }
 
 impl StoredVm {
@@ -230,6 +233,7 @@ impl From<StoredVm> for Vm {
                 hardware: stored.hardware,
                 resumed: stored.resumed,
                 template: stored.template,
+                file_systems: stored.file_systems,
             },
             retries: Retries {
                 failures: stored.failures,
@@ -289,6 +293,7 @@ impl From<Vm> for StoredVm {
             first_image: vm.first_image,
             data_places: vm.last_boot,
             service: vm.run.service,
+            file_systems: vm.run.file_systems,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,

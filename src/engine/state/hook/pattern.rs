@@ -15,7 +15,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed reverting \
          reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank backup-done \
          backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown asleep \
-         deleting removed",
+         file-system-full file-system-freed deleting removed",
     ),
     (
         "job",
@@ -177,6 +177,8 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::DiskWrite(_) => "disk-write",
         EventKind::DiskJob(event, _) => event.word(),
         EventKind::RulesRaised(_) => "rules",
+        EventKind::FileSystemFull(message) if message.is_empty() => "file-system-freed",
+        EventKind::FileSystemFull(_) => "file-system-full",
         EventKind::Service(_) => "service",
         EventKind::CloudInit(_) => "cloud-init",
         EventKind::KeyChanged => "key-changed",

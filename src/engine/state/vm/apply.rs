@@ -149,6 +149,15 @@ pub(crate) fn vm_report(
             tx.cx.changed_vms.insert(id);
             return Ok(Reply::Done);
         }
+        VmReport::FileSystems(measured) => {
+            let Some(new) = vm.file_systems_after(measured) else { return Ok(Reply::Unchanged) };
+            let change = vm.record_file_systems(new);
+            if matches!(change, VmTransition::Unchanged) {
+                tx.state.vms.annotate(tx.cx, vm);
+                return Ok(Reply::Done);
+            }
+            change
+        }
         VmReport::Idle => sleep::fall_asleep(tx, &mut vm),
         VmReport::Hardware(hardware) => {
             hardware.check()?;

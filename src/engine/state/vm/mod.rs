@@ -38,6 +38,7 @@ pub(super) mod create;
 mod delete;
 pub mod device;
 pub(super) mod expiry;
+pub mod file_systems;
 mod health;
 pub mod health_check;
 mod identity;
@@ -366,6 +367,7 @@ impl Vm {
             unfenced_before: is_restart && (self.run.unfenced_before || !self.run.fenced),
             stop_grace_ms: self.spec.grace_ms,
             hardware: self.run.hardware.take(),
+            file_systems: self.run.file_systems.clone(),
             migration_epoch: self.run.migration_epoch,
             ..Run::default()
         };

@@ -119,6 +119,7 @@ impl Vm {
                 | VmReport::Idle
                 | VmReport::Wake
                 | VmReport::GrowFailed { .. }
+                | VmReport::FileSystems(_)
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
                 | VmReport::StorageMove { .. }

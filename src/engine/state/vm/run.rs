@@ -42,6 +42,8 @@ pub struct Run {
     pub resumed: Option<crate::Resume>,
     /// The snapshot whose memory a fork shares with its siblings.
     pub template: Option<(crate::VmId, crate::SnapshotId)>,
+    /// They pass to the next generation, so that a service that fails on a full disk keeps its warning.
+    pub file_systems: Arc<[super::file_systems::FileSystem]>,
 }
 
 impl Run {

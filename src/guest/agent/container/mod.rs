@@ -27,9 +27,11 @@ use rustix::mount::{MountFlags, mount};
 
 use super::subprocess::{EXIT_SETUP_FAILED, fail};
 
-const BUSYBOX: &str = "/.blixard/busybox";
+pub(super) const BUSYBOX: &str = "/.blixard/busybox";
 /// It is in memory, and only root can enter it.
 const PRIVATE_DIR: &str = "/.blixard/private";
+/// The second partition of the disk.
+pub(super) const CHANGES_DIR: &str = "/.blixard/private/changes";
 const SETTINGS_FILE: &str = "/.blixard/private/settings";
 const SUPERVISOR_SOCKET: &str = "/.blixard/private/supervisor";
 const OUTPUT_SOCKET: &str = "/.blixard/private/output";

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use blixard_guest::service::{Message, RESTORED_SYSTEM, Settings};
 use rustix::system::{RebootCommand, reboot};
 
+use super::CHANGES_DIR;
 use super::host::Host;
 use crate::subprocess::say;
 
-const CHANGES_DIR: &str = "/.blixard/private/changes";
 const STEADY: &str = "steady";
 /// Like `current`, for the system that init has mounted.
 const BOOTED_FILE: &str = "/.blixard/private/system";

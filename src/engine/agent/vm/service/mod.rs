@@ -20,6 +20,7 @@ use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, Settings, Supervis
 use blixard_text::Refusal;
 use blixard_util::backoff::Backoff;
 
+use super::guest_sampler;
 use crate::AgentShared;
 use crate::container::overrides;
 use crate::gateway::trust::{self, TrustError};
@@ -136,7 +137,11 @@ impl ServiceFollower {
                 self.report(ServiceStatus::Running { is_steady, with_data }).await;
                 Ok(())
             }
-            Message::Failed(reason) => Err(ServiceError::Guest(reason)),
+            Message::Failed(reason) => {
+                // A full disk may be the cause, and the guest does not last until the next sample.
+                guest_sampler::sample(&self.shared, &vm, &*self.instance).await;
+                Err(ServiceError::Guest(reason))
+            }
         }
     }
 

@@ -1,0 +1,58 @@
+//! Asks this node's guests how full their file systems are, and keeps the clocks of containers right.
+
+use super::guest_clock;
+use crate::AgentShared;
+use blixard_engine_hypervisor::Instance;
+use blixard_engine_state::rules::RULES_CALLS;
+use blixard_engine_state::vm::file_systems::{FileSystem, percent};
+use blixard_engine_state::{ActualState, Command, Vm, VmReport};
+use blixard_guest::usage::FileSystemUsage;
+use futures::StreamExt;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const INTERVAL: Duration = Duration::from_secs(15);
+/// A guest that does not answer keeps its last figures.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Leaves room in the commit queue for users.
+const GUESTS_AT_ONCE: usize = 32;
+
+pub(crate) async fn run(shared: &AgentShared) -> ! {
+    loop {
+        sleep(INTERVAL).await;
+        let guests = futures::stream::iter(shared.instances.with_process());
+        let sampling = guests.for_each_concurrent(GUESTS_AT_ONCE, |(id, instance)| async move {
+            let vm = shared.engine.state().vms.get(id).cloned();
+            if let Some(vm) = vm.filter(|vm| vm.actual == ActualState::Running && vm.is_ready()) {
+                sample(shared, &vm, &*instance).await;
+            }
+        });
+        sampling.await;
+    }
+}
+
+pub(super) async fn sample(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) {
+    let asked = Instant::now();
+    let measuring = async { instance.guest().await.ok()?.usage().await.ok() };
+    // An older agent has no such file.
+    let Ok(Some(usage)) = timeout(ANSWER_TIMEOUT, measuring).await else { return };
+    if vm.is_container() {
+        // Other guests have their own time service.
+        guest_clock::correct(&shared.engine, vm.id, instance, usage.clock_ms, asked.elapsed()).await;
+    }
+    let measured = Vec::from_iter(usage.file_systems.iter().map(file_system));
+    if shared.engine.state().rules() >= RULES_CALLS && vm.file_systems_after(&measured).is_some() {
+        let report = VmReport::FileSystems(measured);
+        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;
+    }
+}
+
+fn file_system(usage: &FileSystemUsage) -> FileSystem {
+    FileSystem {
+        path: usage.path.as_str().into(),
+        size_bytes: usage.used_bytes.saturating_add(usage.available_bytes),
+        used_bytes: usage.used_bytes,
+        inodes_percent: percent(usage.used_inodes, usage.used_inodes.saturating_add(usage.available_inodes)),
+        is_full: false,
+    }
+}
