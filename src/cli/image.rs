@@ -1,4 +1,4 @@
-//! `blixard image import`.
+//! `blixard image import` and `prune`.
 
 use super::files::write_line;
 use super::tiny;
@@ -7,11 +7,14 @@ use blixard_client::view::{Image, ImageState};
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::print;
 use blixard_command::text::quote_attribute;
+use blixard_engine_state::image::update_name;
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
+use blixard_text::Code;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io::{self, Read, Seek};
 use std::os::fd::AsFd;
@@ -35,6 +38,7 @@ const ATTRIBUTES: &[&str] = &[
     "firmware=",
     "users=",
     "secret=",
+    "update=",
 ];
 
 /// The subcommands of `blixard image`.
@@ -43,6 +47,11 @@ pub enum ImageCommand {
     /// Import a disk image, an ISO or a container image and wait until it is ready
     #[command(visible_alias = "create", override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
     Import(Import),
+    /// Delete the replaced versions of images that no VM, snapshot or job needs, and print their names
+    Prune {
+        /// Only those of these images; default: of all that you may change
+        names: Vec<String>,
+    },
 }
 
 /// The arguments of `blixard image import`.
@@ -55,6 +64,9 @@ pub struct Import {
     /// `blixard cat images/new` shows them all
     #[arg(value_name = "SOURCE | ATTR=VALUE")]
     words: Vec<String>,
+    /// If the image exists, replace it with a new version, by default from the same source; existing VMs keep theirs
+    #[arg(long)]
+    update: bool,
 }
 
 /// A local file or pipe to upload.
@@ -69,7 +81,22 @@ pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), 
     match command {
         ImageCommand::Import(import) if import.is_tiny() => tiny::import(client).await,
         ImageCommand::Import(import) => import.run(client).await,
+        ImageCommand::Prune { names } => prune(client, names).await,
     }
+}
+
+async fn prune(client: &Cluster, names: &[String]) -> Result<(), Failure> {
+    let before: Vec<Image> = client.list("images").await?;
+    let updated = BTreeSet::from_iter(before.iter().filter_map(|image| image.replaced_by.clone()));
+    for name in if names.is_empty() { updated } else { names.iter().cloned().collect() } {
+        match client.write(&format!("{}/ctl", directory(&name)?), "prune\n").await {
+            Err(error) if names.is_empty() && error.code() == Some(Code::Denied) => {}
+            other => other?,
+        }
+    }
+    let after: Vec<Image> = client.list("images").await?;
+    let is_gone = |old: &&Image| old.replaced_by.is_some() && after.iter().all(|image| image.id != old.id);
+    before.iter().filter(is_gone).try_for_each(|image| print(format!("{}\n", image.name).as_bytes()))
 }
 
 fn directory(name: &str) -> Result<String, Failure> {
@@ -80,12 +107,31 @@ fn directory(name: &str) -> Result<String, Failure> {
 
 impl Import {
     async fn run(&self, client: &Cluster) -> Result<(), Failure> {
-        let directory = directory(&self.name)?;
-        let (line, input) = self.request()?;
+        let own = directory(&self.name)?;
+        let is_update = self.update || self.has("update=yes");
+        let old = if is_update { client.find::<Image>(&own).await? } else { None };
+        // An image that is new, or whose last import has failed, needs an ordinary one.
+        let Some(old) = old.filter(|old| old.state != ImageState::Failed) else {
+            self.import(client, &own, None).await?;
+            return print(b"ready\n");
+        };
+        self.import(client, &directory(&update_name(&self.name))?, Some(&old)).await?;
+        let new: Image = client.view(&own).await?;
+        print(if new.sha256 == old.sha256 { b"unchanged\n" } else { b"updated\n" })
+    }
+
+    async fn import(&self, client: &Cluster, directory: &str, updated: Option<&Image>) -> Result<(), Failure> {
+        let (line, input) = self.request(updated)?;
         write_line(client, "images/new", &line).await?;
         blixard_command::warnings::of_images(line.as_bytes());
         let path = format!("{directory}/wait");
-        let wait = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let wait = match client.ninep().open(&path, open::READ_ONLY).await {
+            // The download has ended already. A failed one would have stayed.
+            Err(error) if updated.is_some() && input.is_none() && error.is_refused_with(Code::NotFound) => {
+                return Ok(());
+            }
+            opened => opened.map_err(at(&path))?,
+        };
         let data_path = format!("{directory}/data");
         let upload_to = match input {
             Some(input) => {
@@ -95,7 +141,7 @@ impl Import {
         };
         let work = async {
             let uploaded = match upload_to {
-                Some((input, data)) => upload(client, &directory, input, data, self.has("size=")).await,
+                Some((input, data)) => upload(client, directory, input, data, self.has("size=")).await,
                 None => Ok(()),
             };
             (uploaded, wait.read(0).await)
@@ -103,14 +149,14 @@ impl Import {
         let bar = progress_bar(&self.name);
         let (uploaded, outcome) = tokio::select! {
             done = work => done,
-            never = show_progress(client, &directory, &bar) => match never {},
+            never = show_progress(client, directory, &bar) => match never {},
         };
         bar.finish_and_clear();
         match &*outcome.map_err(at(&path))? {
-            b"ready\n" => uploaded.and_then(|()| print(b"ready\n")),
+            b"ready\n" => uploaded,
             b"deleted\n" => Err(self.failure("it was deleted during the import")),
             _ => {
-                let failure = self.clean_up(client, &directory).await;
+                let failure = self.clean_up(client, directory).await;
                 // The node knows only that the upload ended early.
                 Err(uploaded.err().filter(|error| matches!(error, Failure::LocalFile { .. })).unwrap_or(failure))
             }
@@ -132,14 +178,20 @@ impl Import {
     }
 
     /// The line for `images/new`, and the file to upload. An upload always has a size, so that a cut-off one fails.
-    fn request(&self) -> Result<(String, Option<Input>), Failure> {
+    fn request(&self, updated: Option<&Image>) -> Result<(String, Option<Input>), Failure> {
         let source = self.words.first().filter(|word| !ATTRIBUTES.iter().any(|key| word.starts_with(key)));
         let mut words = vec![format!("name={}", self.name)];
         words.extend(self.words.iter().skip(usize::from(source.is_some())).cloned());
+        words.retain(|word| word != "update=yes");
+        words.extend(updated.map(|_| "update=yes".to_owned()));
         let has_source_attribute = self.has("url=") || self.has("catalogue=") || self.has("from=");
         let mut input = None;
         match source {
             None if has_source_attribute => {}
+            None if updated.is_some_and(|image| image.source.as_deref() == Some("upload")) => {
+                return Err(self.failure("it was uploaded, so give the file of its new version"));
+            }
+            None if updated.is_some() => {}
             None => words.push(format!("catalogue={}", self.name)),
             Some(url) if url.contains("://") => words.push(format!("url={url}")),
             Some(_) if has_source_attribute => {

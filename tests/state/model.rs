@@ -192,6 +192,7 @@ impl Model {
             | Command::ImageReport { .. }
             | Command::ImageCopy { .. }
             | Command::Votes { .. } => panic!("the model has only one node; multi-node commands have their own tests"),
+            Command::ImagePrune { .. } => panic!("updates of images have their own model"),
             Command::ImageSetUsers { .. } | Command::Declare(_) => panic!("sharing and specs have their own tests"),
             Command::Storage { .. } | Command::Plan { .. } => panic!("storages and plans have their own tests"),
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {

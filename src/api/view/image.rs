@@ -45,6 +45,9 @@ pub struct Image {
     /// Where it was imported from.
     #[serde(skip_serializing_if = "is_default")]
     pub source: Option<String>,
+    /// The image that this one is an earlier version of.
+    #[serde(skip_serializing_if = "is_default")]
+    pub replaced_by: Option<String>,
     /// The node that is importing it.
     #[serde(skip_serializing_if = "is_default")]
     pub importing_on: Option<String>,

@@ -130,6 +130,9 @@ pub struct Vm {
     pub moving_to: Option<String>,
     /// Its unique name.
     pub name: Option<String>,
+    /// The image that has replaced its `image=`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub newer_image: Option<String>,
     /// The hash of the image that `set image=` has chosen.
     #[serde(skip_serializing_if = "is_default")]
     pub next_image_sha256: Option<String>,

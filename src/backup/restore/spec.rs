@@ -74,6 +74,20 @@ impl RestoreSpec {
         Ok(())
     }
 
+    /// If the image has been updated since the backup, names the version that the VM had.
+    pub(super) async fn use_saved_version(&mut self, client: &Cluster, manifest: &Manifest) -> Result<(), Failure> {
+        let Some((_, name)) = self.saved.iter_mut().find(|(key, _)| key == "image") else { return Ok(()) };
+        let images: Vec<view::Image> = client.list("images").await?;
+        let mut same = images.iter().filter(|image| image.sha256.is_some() && image.sha256 == manifest.image_sha256);
+        if same.clone().any(|image| image.name == *name) {
+            return Ok(());
+        }
+        if let Some(version) = same.find(|image| image.replaced_by.as_ref() == Some(name)) {
+            name.clone_from(&version.name);
+        }
+        Ok(())
+    }
+
     /// Whether the VM needs a stand-in for its disk image. Fails if only the user can supply the image.
     pub(super) async fn lacks_disk_image(&self, client: &Cluster, manifest: &Manifest) -> Result<bool, Failure> {
         let Some(image) = self.saved("image").filter(|_| self.saved("ejected").as_deref() != Some("yes")) else {

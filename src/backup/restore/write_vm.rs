@@ -184,6 +184,7 @@ impl Restore<'_> {
             return Err(Failure::Vm(format!("a VM named '{name}' already exists; choose another name with --name")));
         }
         self.verify()?;
+        self.spec.use_saved_version(client, &self.manifest).await?;
         let lacks_image = self.spec.lacks_disk_image(client, &self.manifest).await?;
         if lacks_image {
             let name = stand_in::name(self.manifest.container);

@@ -135,6 +135,12 @@ static VERBS: &[Verb] = &[
         help: "name the users who may boot it (empty: everyone), or give the size of an upload with size=later",
         action: VerbAction::Command(set),
     },
+    Verb {
+        name: "prune",
+        attributes: &[],
+        help: "delete its replaced versions that no VM, snapshot or job needs",
+        action: VerbAction::Command(|request, _| Ok(Command::ImagePrune { name: image(request)?.name.clone() })),
+    },
 ];
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
@@ -149,6 +155,8 @@ fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Comm
 
 fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     streams::one_line(request, mode, |state, id| match by_id(state, id) {
+        // An update is removed once it has taken the image's place.
+        None if state.images.iter().any(|image| image.updated_from == Some(ImageId(id))) => Some("ready".to_owned()),
         None => Some(streams::DELETED.to_owned()),
         Some(image) if image.import.as_ref().is_some_and(Import::is_active) => None,
         Some(image) => Some(image.state_name().to_owned()),
@@ -191,6 +199,7 @@ fn view(request: &RequestContext<'_>, image: &Image) -> view::Image {
         virtual_size: disk.map(|disk| disk.virtual_bytes),
         firmware: disk.filter(|_| !image.is_container()).map(|disk| disk.firmware.to_string()),
         users: image.users.to_vec(),
+        replaced_by: image.replaced_by.clone(),
         received: progress.map(|progress| progress.received_bytes),
         total: progress.and_then(|progress| progress.total_bytes),
     });
@@ -234,6 +243,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("owner", view.owner)
         .optional_line("users", comma_list::print_any(&view.users))
         .optional_line("source", view.source)
+        .optional_line("replaced-by", view.replaced_by)
         .optional_line("importing-on", view.importing_on)
         .optional_line("received", view.received)
         .optional_line("total", view.total);

@@ -5,16 +5,16 @@ use crate::core::verbs::Attributes;
 use crate::vms::attrs::snapshot_path;
 use blixard_engine_agent::{catalogue, parse_source_url, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::image::{ImageSource, ImportRequest};
+use blixard_engine_state::image::{ImageSource, ImportRequest, update_name};
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Firmware, Permission, State};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, size};
+use blixard_text::{Attr, Refusal, size, yes_no};
 
 pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command, usage };
 
 /// The attributes that the file accepts.
-pub(crate) fn attribute_docs() -> [AttributeDoc; 12] {
+pub(crate) fn attribute_docs() -> [AttributeDoc; 13] {
     [
         AttributeDoc::new("name", "NAME", "required"),
         AttributeDoc::new(
@@ -43,6 +43,12 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 12] {
             default: Some(Firmware::default().to_string()),
             ..AttributeDoc::new("firmware", "bios|uefi", "the firmware of its VMs, unless they name one")
         },
+        AttributeDoc::new(
+            "update",
+            "yes|no",
+            "imports a new version of the image as NAME.update, which then takes its place; by default from the same \
+             source; existing VMs keep theirs",
+        ),
     ]
 }
 
@@ -62,7 +68,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         Some(from) => snapshot_source(context, from)?,
         None => source(context.state, &attributes)?,
     };
-    let request = ImportRequest {
+    let mut request = ImportRequest {
         source,
         sha256: attributes.text("sha256").map(str::to_ascii_lowercase),
         size_bytes: if size_follows { None } else { attributes.parsed("size", size::parse)? },
@@ -72,8 +78,36 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         secret: attributes.parsed("secret", blixard_text::name::of_secret)?,
         member: attributes.text("member").map(str::to_owned),
         firmware: attributes.parsed("firmware", str::parse)?.unwrap_or(default_firmware),
+        updates: None,
     };
-    Ok(Command::ImageImport { name: name.to_owned(), request })
+    if attributes.parsed("update", yes_no::parse)? != Some(true) {
+        return Ok(Command::ImageImport { name: name.to_owned(), request });
+    }
+    // The state machine refuses the update of any other image.
+    if let Some(import) = context.state.images.named(name).and_then(|image| image.import.as_ref()) {
+        inherit(&mut request, &import.request, &attributes);
+    }
+    request.updates = Some(name.to_owned());
+    Ok(Command::ImageImport { name: update_name(name), request })
+}
+
+/// Gives an update the settings of the last import that it does not name itself.
+fn inherit(new: &mut ImportRequest, last: &ImportRequest, attributes: &Attributes<'_>) {
+    if attributes.text("firmware").is_none() && matches!(new.source, ImageSource::Upload | ImageSource::Url { .. }) {
+        new.firmware = last.firmware;
+    }
+    let is_upload = attributes.text("size").is_some();
+    if new.source != ImageSource::Upload || is_upload {
+        return;
+    }
+    new.source = last.source.clone();
+    new.secret = new.secret.take().or(last.secret.clone());
+    new.member = new.member.take().or(last.member.clone());
+    // A download that had to match a hash must not pass without one.
+    if new.sha256.is_none() && new.sha512.is_none() && last.source != ImageSource::Upload {
+        new.sha256.clone_from(&last.sha256);
+        new.sha512.clone_from(&last.sha512);
+    }
 }
 
 /// Parses `from=VM/SNAPSHOT`. Also returns the VM's firmware.

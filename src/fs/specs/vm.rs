@@ -62,6 +62,19 @@ fn use_serials(state: &State, vm: &Vm, new: &mut VmSpec) {
 fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
     keep_order(&old.spec.service.secrets, &mut new.service.secrets);
     keep_order(&old.spec.service.mounts, &mut new.service.mounts);
+    // The line has not changed, so the VM must not switch to another version at its next start.
+    if state.images.is_replaced_version(&old.spec.image, &new.image) {
+        new.image.clone_from(&old.spec.image);
+    }
+    if old
+        .spec
+        .cdrom
+        .as_ref()
+        .zip(new.cdrom.as_ref())
+        .is_some_and(|(own, of)| state.images.is_replaced_version(own, of))
+    {
+        new.cdrom.clone_from(&old.spec.cdrom);
+    }
     keep_order(&old.spec.checks, &mut new.checks);
     new.mac.take_if(|mac| *mac == old.mac());
     new.storage.take_if(|name| !old.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));

@@ -110,6 +110,7 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
     let text = text
         .line("image", &current.image)
         .optional_line("image-sha256", view.image_sha256.as_ref())
+        .optional_line("newer-image", view.newer_image.as_ref())
         .optional_line("first-image", view.first_image.as_ref())
         .optional_line("mounts", word_list(&mounts(state, vm)))
         .optional_line("after", comma_list::print_any(&vm.spec.service.after))

@@ -50,6 +50,7 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         generation: vm.generation,
         version: vm.version,
         image_sha256: owned(image_sha256(state, vm)),
+        newer_image: state.images.newer_than(&vm.spec.image).map(|image| image.name.clone()),
         first_image: owned(vm.first_image.as_deref()),
         machine_type: vm.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
         cpu_model: owned(cpu_model(vm)),

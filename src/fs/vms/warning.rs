@@ -49,7 +49,10 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let pools_changed = uses_gateway.then(|| state.directory(ObjectKind::Pool).objects.seq);
     let secrets_changed =
         (!vm.spec.service.secrets.is_empty()).then(|| state.directory(ObjectKind::Secret).objects.seq);
+    let newer_image = state.images.named(&vm.spec.image).and_then(|image| image.replaced_by.as_ref());
+    let newer_changed = newer_image.and_then(|name| state.images.named(name)).map_or(0, |image| image.changed_seq);
     vm.changed_seq
+        .max(newer_changed)
         .max(nodes_changed.max(users_changed).max(vms_changed).max(pools_changed).max(secrets_changed).unwrap_or(0))
 }
 

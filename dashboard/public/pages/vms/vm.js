@@ -106,6 +106,8 @@ function notices(vm) {
   return [
     troubles.map(([key, lead]) => notice(`${lead}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
     vm["disk-missing"] && notice("Its disk is missing. Restore it under Backups, or give it up under Hardware."),
+    vm["newer-image"] && vm.service &&
+      notice(["There is a newer image. To take it, set ", el("code", `image=${vm["newer-image"]}`), "."], "busy"),
     vm["next-start"] && notice(["Restart it to apply ", el("code", vm["next-start"]), "."], "busy"),
   ];
 }

@@ -448,6 +448,10 @@ pub enum Command {
     External(crate::ExternalVerb),
     /// As the last command of an entry, it makes the others a [call](crate::call). Its reply has the id of that.
     Call,
+    /// Deletes the replaced versions of an image that nothing needs.
+    ImagePrune {
+        name: String,
+    },
 }
 
 impl Command {
@@ -477,6 +481,7 @@ impl Command {
                 | Command::Vm { verb: VmVerb::Device(DeviceVerb::Detach { .. }), .. }
                 | Command::Operation { .. }
                 | Command::ImageForget { .. }
+                | Command::ImagePrune { .. }
                 | Command::PoolDelete { .. }
                 | Command::UserDelete { .. }
                 | Command::External(crate::ExternalVerb::Bind { id: None, .. })

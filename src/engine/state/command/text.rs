@@ -81,6 +81,7 @@ impl fmt::Display for Command {
                 write!(f, "{settings}")
             }
             Command::PoolSet { name, changes } => write!(f, "ipam/{} set{changes}", quote(name)),
+            Command::ImagePrune { name } => write!(f, "images/{} prune", quote(name)),
             Command::ImageSetUsers { name, users } => {
                 write!(f, "images/{} set users={}", quote(name), quote(&users.join(",")))
             }

@@ -1,7 +1,7 @@
 //! Applies the commands of images: registration of kernel images, imports, copies and deletion.
 
 use super::import::{check_sha256, check_size};
-use super::{ContainerInfo, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS};
+use super::{ContainerInfo, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS, update};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{AccessTarget, DiskImage, EventKind, Image, NodeId, Permission, Reply};
@@ -47,6 +47,8 @@ pub(crate) fn register_image(
         damaged: OrdSet::new(),
         users: Vec::new(),
         container: None,
+        replaced_by: None,
+        updated_from: None,
     };
     let (event, reply) =
         if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
@@ -80,6 +82,7 @@ pub(crate) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result
         capacity_freed(tx);
     }
     tx.state.images.remove(tx.cx, image_name);
+    update::release_versions(tx, image_name);
     Ok(Reply::Done)
 }
 
@@ -98,11 +101,19 @@ pub(crate) fn import_image(
     }
     name::check(image_name)?;
     request.check()?;
+    let updated = update::target(tx, image_name, request)?;
     tx.state.users.check_known(&request.users)?;
     request.secret.iter().try_for_each(|secret| tx.state.secret_for(tx.user(), secret).map(drop))?;
     let node = importing_node(tx, &request.source)?;
-    let previous = tx.state.images.named(image_name).cloned();
+    let mut previous = tx.state.images.named(image_name).cloned();
     previous.as_ref().map(|image| check_replaceable(tx, image)).transpose()?;
+    if updated.is_some() && previous.as_ref().is_some_and(|image| image.disk.is_some()) {
+        return Err(Refusal::exists(format!("image '{image_name}' exists, and the update needs that name")));
+    }
+    if updated.is_some() && previous.take().is_some() {
+        // An update is told by its id, which must be newer than the image's.
+        tx.state.images.remove(tx.cx, image_name);
+    }
     let event = if previous.is_some() { EventKind::Set } else { EventKind::Created };
     let mut image = previous.map_or_else(|| empty_image(tx, image_name), Ok)?;
     // An image that was ready before keeps its owner.
@@ -110,6 +121,8 @@ pub(crate) fn import_image(
     if owner.is_none() || !request.users.is_empty() {
         image.users.clone_from(&request.users);
     }
+    // An admin's update does not take the image from its owner.
+    let owner = updated.and_then(|updated| updated.import).map(|import| import.owner).or(owner);
     image.import = Some(Import {
         owner: owner.unwrap_or_else(|| tx.user().to_owned()),
         request: request.clone(),
@@ -157,6 +170,8 @@ fn empty_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Image, Refu
         damaged: OrdSet::new(),
         users: Vec::new(),
         container: None,
+        replaced_by: None,
+        updated_from: None,
     })
 }
 
@@ -193,7 +208,10 @@ pub(crate) fn set_image_users(tx: &mut Transaction<'_>, image_name: &str, users:
     if image.users == users {
         return Ok(Reply::Unchanged);
     }
-    tx.state.images.store(tx.cx, Image { users: users.to_vec(), ..image }, EventKind::Set);
+    // Its earlier versions may hold the same private data.
+    for image in tx.state.images.replaced_versions(image_name).into_iter().chain([image]) {
+        tx.state.images.store(tx.cx, Image { users: users.to_vec(), ..image }, EventKind::Set);
+    }
     Ok(Reply::Done)
 }
 
@@ -259,6 +277,11 @@ fn finish_import(
     if let Err(refusal) = tx.state.check_image_size(&image.name, size_bytes) {
         return Ok(fail_image(tx, image, &refusal.message));
     }
+    let target = image.import.as_ref().and_then(|import| import.request.updates.as_deref());
+    let updated = match target.map(|target| update::check_replacement(tx.state, target, disk)).transpose() {
+        Ok(updated) => updated,
+        Err(refusal) => return Ok(fail_image(tx, image, &refusal.message)),
+    };
     // A copy of `data` brings a lost image back without its description.
     if container.is_some() || image.sha256 != disk.sha256 {
         image.container = container;
@@ -267,7 +290,10 @@ fn finish_import(
     image.nodes = OrdSet::unit(tx.cx.node);
     image.damaged.clear();
     image.set_status(ImportStatus::Ready);
-    tx.state.images.store(tx.cx, image, EventKind::Ready);
+    match updated {
+        Some(current) => update::replace(tx, current, image),
+        None => tx.state.images.store(tx.cx, image, EventKind::Ready),
+    }
     capacity_freed(tx);
     Ok(Reply::Done)
 }

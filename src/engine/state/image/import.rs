@@ -12,7 +12,7 @@
 
 use super::SHA256_DIGITS;
 use crate::event::truncate_message;
-use crate::rules::{RULES_DISK_IMAGES, RULES_SNAPSHOTS, RULES_VOLUMES};
+use crate::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_SNAPSHOTS, RULES_VOLUMES};
 use crate::{DiskImage, Firmware, Image, NodeId, VmId};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, name, size};
@@ -76,6 +76,9 @@ pub struct ImportRequest {
     /// The secret with `USER:PASSWORD` for a registry.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub secret: Option<String>,
+    /// The image whose place it takes once it is ready.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub updates: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,6 +202,7 @@ impl ImportRequest {
     /// The rules that it needs.
     pub(crate) fn since(&self) -> u8 {
         match self.source {
+            _ if self.updates.is_some() => RULES_CALLS,
             _ if self.source.is_registry() || self.secret.is_some() => RULES_VOLUMES,
             _ if self.sha512.is_some() || self.member.is_some() || !self.users.is_empty() => RULES_VOLUMES,
             ImageSource::Upload | ImageSource::Url { .. } | ImageSource::Catalogue { .. } => RULES_DISK_IMAGES,
@@ -284,9 +288,13 @@ impl fmt::Display for ImportRequest {
         if self.source != ImageSource::Upload {
             write!(f, " {}", self.source)?;
         }
-        for (key, value) in
-            [("sha256", &self.sha256), ("sha512", &self.sha512), ("member", &self.member), ("secret", &self.secret)]
-        {
+        for (key, value) in [
+            ("sha256", &self.sha256),
+            ("sha512", &self.sha512),
+            ("member", &self.member),
+            ("secret", &self.secret),
+            ("updates", &self.updates),
+        ] {
             value.iter().try_for_each(|value| write!(f, " {key}={}", quote(value)))?;
         }
         if !self.users.is_empty() {

@@ -7,10 +7,12 @@ mod copies;
 mod import;
 pub(super) mod invariants;
 pub(super) mod table;
+pub(crate) mod update;
 
 pub use catalogue::CatalogueEntry;
 pub use container::ContainerInfo;
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
+pub use update::update_name;
 
 use super::{ImageId, NodeId};
 use crate::support::keyword_enum::words;
@@ -62,6 +64,12 @@ pub struct Image {
     /// None for a container image that was imported under older rules, and for other images.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub container: Option<Arc<ContainerInfo>>,
+    /// The name of the image that this one is an earlier version of.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub replaced_by: Option<String>,
+    /// The import of its last successful update, which has since been removed.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub updated_from: Option<ImageId>,
 }
 
 words!(

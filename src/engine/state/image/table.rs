@@ -107,8 +107,13 @@ impl Images {
         if self.all.len() >= IMAGES_MAX {
             return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
         }
+        Ok(self.next_id())
+    }
+
+    /// For an image that takes the place of another.
+    pub(super) fn next_id(&mut self) -> ImageId {
         self.last_id += 1;
-        Ok(ImageId(self.last_id))
+        ImageId(self.last_id)
     }
 }
 

@@ -202,6 +202,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::NodeSet { .. }
         | Command::ImageForget { .. }
         | Command::ImageSetUsers { .. }
+        | Command::ImagePrune { .. }
         | Command::Declare(_)
         | Command::ImageSetSize { .. } => Ok(()),
         // They change nothing that a user can see, and the verb beside them is checked.
@@ -357,6 +358,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::ImageSetUsers { name, users } => {
             check_image_owner(tx, name).and_then(|()| set_image_users(tx, name, users))
         }
+        Command::ImagePrune { name } => crate::image::update::prune(tx, name),
         Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
         Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),
         Command::ImageCopy { name, sha256, present, damaged } => {

@@ -370,6 +370,8 @@ mod tests {
         }
         let tiny = Image {
             container: None,
+            replaced_by: None,
+            updated_from: None,
             id: ImageId(1),
             name: "tiny".to_owned(),
             size_bytes: 1,

@@ -45,6 +45,9 @@ impl Transaction<'_> {
         match self.state.images.named(image) {
             // An ejected image's name may have passed to another.
             _ if self.acting_vm().is_some_and(|vm| vm.spec.image == image && !vm.spec.is_ejected()) => Ok(()),
+            _ if self.acting_vm().is_some_and(|vm| self.state.images.is_replaced_version(&vm.spec.image, image)) => {
+                Ok(())
+            }
             Some(image) if !self.state.may(self.user(), AccessTarget::Image(image.id), Permission::Control) => {
                 self.check_named(&image.users, "image", &image.name)
             }

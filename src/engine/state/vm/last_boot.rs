@@ -39,6 +39,18 @@ struct BootedImage {
     sha256: String,
 }
 
+impl LastBoot {
+    pub(super) fn image(&self) -> Option<&str> {
+        Some(&self.image.as_ref()?.name)
+    }
+
+    pub(super) fn rename_image(&mut self, old: &str, new: &str) {
+        if let Some(image) = self.image.as_mut().filter(|image| image.name == old) {
+            new.clone_into(&mut image.name);
+        }
+    }
+}
+
 impl Vm {
     pub(super) fn last_boot_mut(&mut self) -> &mut LastBoot {
         Arc::make_mut(self.last_boot.get_or_insert_default())
@@ -155,7 +167,7 @@ impl Vm {
 impl Snapshot {
     /// The container image that had last run on its data. None for other VMs, and under older rules.
     pub fn image(&self) -> Option<&str> {
-        Some(&self.booted_image()?.name)
+        self.last_boot.as_ref()?.image()
     }
 
     fn booted_image(&self) -> Option<&BootedImage> {

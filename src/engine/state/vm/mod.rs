@@ -42,6 +42,7 @@ pub mod file_systems;
 mod health;
 pub mod health_check;
 mod identity;
+mod image_names;
 pub(super) mod invariants;
 mod last_boot;
 pub(super) mod lifecycle;

@@ -10,7 +10,7 @@ use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{Channel, ConsoleLog, Instance, LaunchSpec, MigrationChannels};
-use blixard_engine_state::{DiskKey, Migration, Vm};
+use blixard_engine_state::{DiskKey, Migration, State, Vm};
 use blixard_util::{blocking, failpoint};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -89,6 +89,11 @@ async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Resu
 }
 
 impl Receiver<'_> {
+    /// The VM with the names that its images have in this state. An update renames them.
+    fn vm_in(&self, state: &State) -> Vm {
+        state.vms.get(self.vm.id).map_or_else(|| self.vm.clone(), |vm| vm.as_running())
+    }
+
     /// Waits for the image store. The source enforces the deadline.
     async fn await_images(&self) -> Result<(), String> {
         // A damaged copy counts as missing from here on, and a fetch verifies its replacement.
@@ -102,7 +107,9 @@ impl Receiver<'_> {
         loop {
             changes.mark_seen();
             let state = self.shared.engine.state();
-            let Some(image) = state.image_missing_on(&self.vm, self.shared.options.node) else { return Ok(()) };
+            let Some(image) = state.image_missing_on(&self.vm_in(&state), self.shared.options.node) else {
+                return Ok(());
+            };
             if let Some(reason) = image.failure() {
                 return Err(format!("its image '{}' has failed: {reason}", image.name));
             }
@@ -149,9 +156,11 @@ impl Receiver<'_> {
         let has_tap = offer.hardware.has_tap;
         // The process runs only after a later entry of the log, so any epoch up to now is safe for its fence.
         let lease_epoch = self.shared.lease.lease_epoch();
-        let planned = plan(self.shared, &self.shared.engine.state(), &self.vm, lease_epoch);
-        let mut plan =
-            planned.and_then(|plan| offer.hardware.apply(&self.vm, plan)).map_err(|error| error.to_string())?;
+        let state = self.shared.engine.state();
+        let vm = self.vm_in(&state);
+        let planned = plan(self.shared, &state, &vm, lease_epoch);
+        drop(state);
+        let mut plan = planned.and_then(|plan| offer.hardware.apply(&vm, plan)).map_err(|error| error.to_string())?;
         plan.machine.migration_epoch = self.id;
         for device in &mut plan.devices {
             if let Backend::Seed(planned) = &mut device.backend {

@@ -26,16 +26,20 @@ const EXT4_OPTIONS: &str = "-qF -b 4096 -I 256 -i 16384 -m 0 -E lazy_itable_init
 
 /// The node fetches it in the background. A start does not wait for that, because the disk usually has it.
 pub(super) async fn send_image(shared: &AgentShared, vm: &Vm, supervisor: &Supervisor) -> Result<(), ServiceError> {
-    let name = &vm.effective_spec().image;
     let node = shared.options.node;
-    let current = || shared.engine.state().images.named(name).cloned();
+    // An update gives the VM's image another name, and passes this one on.
+    let current = || {
+        let state = shared.engine.state();
+        state.images.named(&state.vms.get(vm.id)?.effective_spec().image).cloned()
+    };
     loop {
         let is_settled = || current().is_none_or(|image| image.nodes.contains(&node) || image.failure().is_some());
         let _elapsed = tokio::time::timeout(FETCH_TIMEOUT, until(&shared.engine, is_settled)).await;
         let Some(image) = current().filter(|image| image.nodes.contains(&node)) else {
+            let name = &vm.effective_spec().image;
             return Err(Refusal::again(format!("its image cannot be fetched; see images/{name}/status")).into());
         };
-        if shared.volumes.images.verify(name, &image.sha256).await? {
+        if shared.volumes.images.verify(&image.name, &image.sha256).await? {
             return send(supervisor, shared.volumes.images.path(&image.sha256)).await;
         }
     }

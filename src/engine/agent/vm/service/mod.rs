@@ -125,7 +125,9 @@ impl ServiceFollower {
                     installed => installed.unwrap_or_default(),
                 };
                 environment.variables.splice(..0, trust);
-                let text = settings(&self.shared.engine.state(), &vm, environment).encode();
+                // An update may have renamed its image meanwhile.
+                let state = self.shared.engine.state();
+                let text = settings(&state, state.vms.get(vm.id).unwrap_or(&vm), environment).encode();
                 let text = text.ok_or_else(|| Refusal::invalid("invalid settings: one has a NUL byte"))?;
                 supervisor.send_extent(0, text.as_bytes()).await?;
                 Ok(supervisor.end_file(text.len() as u64).await?)

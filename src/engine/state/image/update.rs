@@ -1,0 +1,177 @@
+//! Updates of an image. The new version is imported under another name, and then takes the image's place.
+//!
+//! The replaced version stays as an image of its own, and every VM that named the image names that one from then on.
+//! So a name in a VM always stands for the same bytes, and taking the update is an ordinary `set image=`.
+
+use super::apply::{check_image_owner, delete_image};
+use super::{ContainerInfo, ImportRequest};
+use crate::backup::RESTORED_CONTAINER;
+use crate::machine::transaction::Transaction;
+use crate::vm::lifecycle::store_vm;
+use crate::volume::named::{VolumeOrigin, VolumeTask};
+use crate::{DiskFormat, DiskImage, EventKind, Image, Images, Reply, State, Vm};
+use blixard_text::Refusal;
+use std::collections::BTreeSet;
+
+/// Leaves room in a name for either suffix.
+const BASE_BYTES_MAX: usize = 54;
+
+/// The name under which the next version of an image is imported.
+pub fn update_name(image: &str) -> String {
+    format!("{image:.BASE_BYTES_MAX$}.update")
+}
+
+fn replaced_name(image: &Image) -> String {
+    format!("{:.BASE_BYTES_MAX$}.{:.8}", image.name, image.sha256)
+}
+
+impl Images {
+    /// The image that has replaced this one, unless it has the same contents again.
+    pub fn newer_than(&self, name: &str) -> Option<&Image> {
+        let image = self.named(name)?;
+        self.named(image.replaced_by.as_ref()?).filter(|newer| newer.sha256 != image.sha256)
+    }
+
+    pub fn is_replaced_version(&self, name: &str, of: &str) -> bool {
+        self.named(name).is_some_and(|image| image.replaced_by.as_deref() == Some(of))
+    }
+
+    pub(super) fn replaced_versions(&self, of: &str) -> Vec<Image> {
+        self.iter().filter(|image| image.replaced_by.as_deref() == Some(of)).cloned().collect()
+    }
+}
+
+/// The image that an import is to replace, if the user may do that.
+pub(super) fn target(tx: &Transaction<'_>, name: &str, request: &ImportRequest) -> Result<Option<Image>, Refusal> {
+    let Some(target) = &request.updates else { return Ok(None) };
+    if name != update_name(target) {
+        return Err(Refusal::invalid(format!("invalid name: an update is imported as '{}'", update_name(target))));
+    }
+    let image = tx.state.images.existing(target)?;
+    check_image_owner(tx, target)?;
+    check_updatable(&image)?;
+    if !request.users.is_empty() {
+        return Err(Refusal::invalid("invalid users=: an update keeps the image's; change them with 'set users='"));
+    }
+    Ok(Some(image))
+}
+
+fn check_updatable(image: &Image) -> Result<(), Refusal> {
+    let name = &image.name;
+    image.check_ready()?;
+    if image.disk.is_none() {
+        return Err(Refusal::invalid(format!("invalid update: '{name}' is a kernel image; replace its directory")));
+    }
+    if name == RESTORED_CONTAINER {
+        return Err(Refusal::invalid(format!("invalid update: '{name}' only stands in for the images in backups")));
+    }
+    match &image.replaced_by {
+        Some(newer) => Err(Refusal::invalid(format!("invalid update: '{name}' is a replaced version of '{newer}'"))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the imported file can take the place of the image, and returns that image.
+pub(super) fn check_replacement(state: &State, target: &str, new: &DiskImage) -> Result<Image, Refusal> {
+    let current = state.images.existing(target)?;
+    check_updatable(&current)?;
+    if state.images.named(&update_name(target)).is_none_or(|update| update.id < current.id) {
+        // The name has passed to another image, which may be another user's.
+        return Err(Refusal::stale(format!("image '{target}' was deleted during its update")));
+    }
+    if current.disk.as_ref().map(kind) != Some(kind(new)) {
+        return Err(Refusal::invalid(format!("invalid update: the file is {}, unlike '{target}'", kind(new))));
+    }
+    let copying = VolumeTask::Create(VolumeOrigin::Image(target.to_owned()));
+    if let Some(volume) = state.volumes.iter().find(|volume| volume.task() == Some(&copying)) {
+        return Err(Refusal::busy(format!("volume '{}' is being created from it; update it afterwards", volume.name)));
+    }
+    let name = replaced_name(&current);
+    let is_this_version =
+        |other: &Image| other.sha256 == current.sha256 && other.replaced_by.as_deref() == Some(target);
+    if state.images.named(&name).is_some_and(|other| !is_this_version(other)) {
+        return Err(Refusal::exists(format!("image '{name}' exists, and the replaced version needs that name")));
+    }
+    Ok(current)
+}
+
+fn kind(disk: &DiskImage) -> &'static str {
+    match disk.format {
+        DiskFormat::Qcow2 | DiskFormat::Raw => "a disk image",
+        DiskFormat::Iso => "an ISO",
+        DiskFormat::Oci => "a container image",
+    }
+}
+
+/// Ends an update whose import is ready.
+pub(super) fn replace(tx: &mut Transaction<'_>, mut current: Image, mut imported: Image) {
+    tx.state.images.remove(tx.cx, &imported.name);
+    imported.import.iter_mut().for_each(|import| import.request.updates = None);
+    let updated_from = Some(imported.id);
+    // Another release of mksquashfs may build other bytes from the same layers.
+    let has_same_digest = digest(&current).is_some() && digest(&current) == digest(&imported);
+    if has_same_digest || imported.sha256 == current.sha256 {
+        if imported.sha256 == current.sha256 {
+            // It may name another firmware.
+            current.disk = imported.disk;
+            current.nodes.insert(tx.cx.node);
+            current.damaged.remove(&tx.cx.node);
+        }
+        tx.state.images.store(tx.cx, Image { import: imported.import, updated_from, ..current }, EventKind::Set);
+        return;
+    }
+    let name = replaced_name(&current);
+    // The image has had this version before, if the name exists.
+    let earlier = tx.state.images.named(&name).map(|image| image.id);
+    let replaced = Image {
+        id: earlier.unwrap_or_else(|| tx.state.images.next_id()),
+        name: name.clone(),
+        replaced_by: Some(current.name.clone()),
+        updated_from: None,
+        ..current.clone()
+    };
+    tx.state.images.store(tx.cx, replaced, if earlier.is_some() { EventKind::Set } else { EventKind::Created });
+    for vm in tx.state.vms.clone().iter().filter(|vm| vm.refers_to_image(&current.name)) {
+        let mut vm = Vm::clone(vm);
+        vm.rename_image(&current.name, &name);
+        store_vm(tx, vm, EventKind::Set);
+    }
+    let Image { id, name, created, users, .. } = current;
+    tx.state.images.store(tx.cx, Image { id, name, created, users, updated_from, ..imported }, EventKind::Ready);
+}
+
+fn digest(image: &Image) -> Option<&str> {
+    image.container.as_deref().map(|ContainerInfo { digest, .. }| digest.as_str())
+}
+
+/// The versions of a deleted image become ordinary images, because its name can pass to another.
+pub(super) fn release_versions(tx: &mut Transaction<'_>, of: &str) {
+    for version in tx.state.images.replaced_versions(of) {
+        for vm in tx.state.vms.clone().iter().filter(|vm| vm.spec.image == version.name) {
+            tx.state.vms.annotate(tx.cx, Vm::clone(vm));
+        }
+        tx.state.images.store(tx.cx, Image { replaced_by: None, ..version }, EventKind::Set);
+    }
+}
+
+/// Deletes the replaced versions of an image that no VM, snapshot, job or volume needs.
+pub(crate) fn prune(tx: &mut Transaction<'_>, of: &str) -> Result<Reply, Refusal> {
+    check_image_owner(tx, of)?;
+    tx.state.images.existing(of)?;
+    let mut unneeded = BTreeSet::from_iter(tx.state.images.replaced_versions(of).into_iter().map(|image| image.name));
+    unneeded.retain(|name| !tx.state.vms.iter().any(|vm| vm.refers_to_image(name)));
+    for volume in tx.state.volumes.iter() {
+        if let Some(VolumeTask::Create(VolumeOrigin::Image(name))) = volume.task() {
+            unneeded.remove(name);
+        }
+    }
+    for job in tx.state.jobs.iter().filter(|job| !job.state.is_final()) {
+        if let Some(name) = job.spec.image.as_deref() {
+            unneeded.remove(name);
+        }
+    }
+    for name in &unneeded {
+        delete_image(tx, name)?;
+    }
+    Ok(if unneeded.is_empty() { Reply::Unchanged } else { Reply::Done })
+}
