@@ -54,7 +54,9 @@ pub(super) async fn challenge(url: &Url) -> Result<String, Refusal> {
     let mut retries = FIRST_RETRIES_MAX;
     loop {
         let error = match http::get(url, HeaderMap::new()).await {
-            Ok(response) if HttpError::Status(response.status()).may_pass() => HttpError::Status(response.status()),
+            Ok(response) if HttpError::Status(response.status(), String::new()).may_pass() => {
+                HttpError::refusal(response).await
+            }
             Ok(response) => {
                 return Ok(response
                     .headers()
@@ -126,7 +128,7 @@ impl Download {
             match self.try_next().await {
                 Ok(chunk) => return Ok(chunk),
                 Err(error) if error.may_pass() && retries > 0 => retries -= 1,
-                Err(HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))
+                Err(HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _))
                     if let Some(renew) = self.renew.as_ref().filter(|_| retries > 0) =>
                 {
                     self.headers = renew().await?;
@@ -134,8 +136,8 @@ impl Download {
                 }
                 Err(error) => {
                     let code = match error {
-                        HttpError::Status(StatusCode::NOT_FOUND) => Code::NotFound,
-                        HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Code::Denied,
+                        HttpError::Status(StatusCode::NOT_FOUND, _) => Code::NotFound,
+                        HttpError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Code::Denied,
                         _ => Code::Again,
                     };
                     return Err(Refusal::new(
@@ -197,7 +199,7 @@ impl Download {
                 self.version = None;
                 return Err(HttpError::Incomplete);
             }
-            status => return Err(HttpError::Status(status)),
+            _ => return Err(HttpError::refusal(response).await),
         }
         Ok(response)
     }

@@ -1,11 +1,12 @@
 //! Requests over HTTP and HTTPS, with timeouts, a redirect limit, and a guard against metadata services.
 
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Refusal, duration, one_line};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION};
+use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RETRY_AFTER};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Response, StatusCode, Url};
+use serde_json::Value;
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -13,6 +14,10 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a server may send nothing.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// For the body of an error.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const REFUSAL_BYTES_MAX: usize = 16 << 10;
+const QUOTED_CHARS_MAX: usize = 300;
 const REDIRECTS_MAX: usize = 10;
 /// Metadata services of cloud providers that are outside the link-local ranges.
 const METADATA_ADDRESSES: [IpAddr; 4] = [
@@ -88,8 +93,9 @@ pub(super) enum HttpError {
     Request(reqwest::Error),
     #[error("error following redirect: {0}")]
     Redirect(String),
-    #[error("the server answered {0}")]
-    Status(StatusCode),
+    /// With the server's explanation, which may be empty.
+    #[error("the server answered {0}{1}")]
+    Status(StatusCode, String),
     #[error("the server did not send the rest of the file")]
     Incomplete,
     #[error("the file changed on the server during the download; import it again")]
@@ -103,17 +109,44 @@ impl From<reqwest::Error> for HttpError {
 }
 
 impl HttpError {
+    pub(super) async fn refusal(mut response: Response) -> HttpError {
+        let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let mut body = Vec::new();
+        let reading = async {
+            while let Ok(Some(chunk)) = response.chunk().await
+                && body.len() < REFUSAL_BYTES_MAX
+            {
+                body.extend(chunk);
+            }
+        };
+        let _has_only_a_status = tokio::time::timeout(REFUSAL_TIMEOUT, reading).await;
+        HttpError::Status(response.status(), explanation(&body, retry_after))
+    }
+
     /// Whether a retry could succeed.
     pub(super) fn may_pass(&self) -> bool {
         match self {
             HttpError::Request(error) => !error.is_builder() && remedy(error).is_empty(),
-            HttpError::Status(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) | HttpError::Incomplete => {
-                true
-            }
-            HttpError::Status(status) => status.is_server_error(),
+            HttpError::Status(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS, _)
+            | HttpError::Incomplete => true,
+            HttpError::Status(status, _) => status.is_server_error(),
             HttpError::Changed | HttpError::Redirect(_) => false,
         }
     }
+}
+
+/// Quotes only an error of a registry or of its token service. Any other page may be long, or private to the node.
+fn explanation(body: &[u8], retry_after_s: Option<u64>) -> String {
+    let reply: Value = serde_json::from_slice(body).unwrap_or_default();
+    let message = ["/errors/0/message", "/details"].into_iter().find_map(|path| reply.pointer(path)?.as_str());
+    let mut text = String::new();
+    if let Some(message) = message {
+        text = format!(": \"{}\"", one_line(&String::from_iter(message.chars().take(QUOTED_CHARS_MAX))));
+    }
+    if let Some(seconds) = retry_after_s {
+        text += &format!("; it asks for a retry after {}", duration::print(seconds.saturating_mul(1_000)));
+    }
+    text
 }
 
 /// reqwest hides the type of a TLS error, so this goes by the names of rustls's variants.
@@ -193,6 +226,13 @@ mod tests {
             let message = parse_url(url).unwrap_err().message;
             assert!(message.starts_with("invalid URL") && !message.contains("secret"), "{message}");
         }
+    }
+
+    #[test]
+    fn only_a_registrys_refusal_is_quoted() {
+        let limit = br#"{"errors": [{"code": "TOOMANYREQUESTS", "message": "pull rate\nlimit"}]}"#;
+        assert_eq!(explanation(limit, Some(120)), ": \"pull rate limit\"; it asks for a retry after 2m");
+        assert_eq!(explanation(b"<html>an internal page</html>", None), "");
     }
 
     #[test]

@@ -99,10 +99,12 @@ pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<Sourc
     let reference = Reference::parse(url)?;
     let registry = Arc::new(Registry { challenge: download::challenge(&reference.api).await?, reference, credentials });
     let (manifest, blobs) = registry.manifest().await.map_err(|refusal| match refusal.code {
-        Code::NotFound => Refusal::not_found(format!("{url} was not found: check its name and its tag or digest")),
+        Code::NotFound => {
+            Refusal::not_found(format!("{url} was not found: check its name and its tag or digest ({refusal})"))
+        }
         Code::Denied => Refusal::denied(format!(
             "the registry denies access to {url}: check its name, or store USER:PASSWORD with 'blixard secret set \
-             NAME' and give secret=NAME"
+             NAME' and give secret=NAME ({refusal})"
         )),
         _ => refusal,
     })?;
