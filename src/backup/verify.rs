@@ -8,10 +8,24 @@ use blixard_cluster::restore::check_backup;
 use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::progress::Spinner;
+use blixard_text::attrs::parse_words;
 use blixard_text::columns::Table;
 use blixard_text::size;
 use std::collections::BTreeMap;
 use std::path::Path;
+
+/// The contents of `file=` would fill the screen.
+fn without_contents(spec: &str) -> String {
+    let mut shown = spec.to_owned();
+    for file in parse_words(spec).unwrap_or_default().iter().filter(|attr| attr.key == "file") {
+        if let Some((_, data)) =
+            file.value.as_ref().and_then(|value| value.split_once('=')).filter(|(_, data)| !data.is_empty())
+        {
+            shown = shown.replacen(&format!(":base64={data}"), ":base64=...", 1);
+        }
+    }
+    shown
+}
 
 /// By name, and then oldest first.
 pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Result<(), Failure> {
@@ -25,7 +39,7 @@ pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Resul
         let volumes = disks.iter().filter_map(|disk| Some((disk, manifest.volumes.get(disk.volume?)?)));
         if let Some(vm) = disks.iter().find(|disk| disk.volume.is_none()) {
             let size = manifest.disk.as_ref().map(|disk| size::print(disk.bytes)).unwrap_or_default();
-            let spec = if shows_specs { manifest.spec.clone() } else { String::new() };
+            let spec = if shows_specs { without_contents(&manifest.spec) } else { String::new() };
             rows.push((&*vm.subject, vm.rank, [vm.name(), size, spec]));
             continue;
         }

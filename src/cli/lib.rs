@@ -19,6 +19,7 @@ mod image;
 mod jobs;
 mod kind;
 mod listen;
+mod local_files;
 mod login;
 mod manual;
 mod mount;

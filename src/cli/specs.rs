@@ -1,5 +1,6 @@
 //! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
 
+use crate::local_files;
 use blixard_api::report::WARNING_PREFIX;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
@@ -100,7 +101,8 @@ impl SpecFile {
                 None => Ok(text),
             }
         };
-        read().map_err(|error| Failure::LocalFile { path: self.path().to_owned(), error })
+        let text = read().map_err(|error| Failure::LocalFile { path: self.path().to_owned(), error })?;
+        local_files::in_spec(&text, self.path().parent().unwrap_or(Path::new("")))
     }
 
     /// Returns the node's report.

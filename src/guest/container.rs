@@ -11,7 +11,8 @@
 //! `set image=` has added has `disk`, `upper` and `work` in `systems/SHA256`. The file `current` names the one to boot;
 //! if it is empty or missing, that is partition 1. Likewise, `steady` names the last one whose entry point has lasted,
 //! and `restored` the one that came from a backup without its image. Beside each `upper`, the file `mounted` lists
-//! the directories that had a volume at that system's last boot.
+//! the directories that had a volume at that system's last boot, and `placeholders` the empty files that were created
+//! as the mount points of `file=`. The partition's `volume-placeholders` lists those on volumes.
 
 use std::fs::File;
 use std::io;

@@ -65,16 +65,19 @@ pub enum Feature {
     Mounts,
     /// Shares speak version 2 of their protocol, and sessions take `umask=`.
     ShareLocks,
+    /// A container's supervisor mounts the files of its settings.
+    Files,
 }
 
 impl Feature {
-    pub const ALL: &[Feature] = &[Feature::Connections, Feature::Mounts, Feature::ShareLocks];
+    pub const ALL: &[Feature] = &[Feature::Connections, Feature::Mounts, Feature::ShareLocks, Feature::Files];
 
     pub fn name(self) -> &'static str {
         match self {
             Feature::Connections => "connections",
             Feature::Mounts => "mounts",
             Feature::ShareLocks => "share-locks",
+            Feature::Files => "files",
         }
     }
 }

@@ -33,6 +33,8 @@ pub struct Settings {
     pub mounts: Vec<Mount>,
     /// The names and contents of the files in [`crate::container::SECRETS_DIR`].
     pub secret_files: Vec<(String, Vec<u8>)>,
+    /// Those of `file=`, and of the secrets that have a path.
+    pub files: Vec<PlacedFile>,
     /// The image's `VOLUME`s that have no mount.
     pub unmounted: Vec<String>,
     /// The directories that had a volume at the last boot.
@@ -52,6 +54,13 @@ pub struct Mount {
     pub is_read_only: bool,
 }
 
+#[derive(Clone, PartialEq, Eq)]
+pub struct PlacedFile {
+    pub path: String,
+    pub mode: u16,
+    pub contents: Vec<u8>,
+}
+
 impl Settings {
     /// None if a value has a NUL.
     pub fn encode(&self) -> Option<String> {
@@ -66,6 +75,9 @@ impl Settings {
         }
         for (name, contents) in &self.secret_files {
             own.push(("secret", format!("{name}:{}", hex(contents))));
+        }
+        for PlacedFile { path, mode, contents } in &self.files {
+            own.push(("file", format!("{mode}:{}:{path}", hex(contents))));
         }
         encode_entries(self.overrides.entries().chain(own.iter().map(|(key, value)| (*key, value))))
     }
@@ -84,6 +96,11 @@ impl Settings {
                     let (serial, path) = value.split_once(':')?;
                     let is_read_only = key == "mount-ro";
                     settings.mounts.push(Mount { serial: serial.to_owned(), path: path.to_owned(), is_read_only });
+                }
+                "file" => {
+                    let [mode, digits, path] = *Vec::from_iter(value.splitn(3, ':')) else { return None };
+                    let contents = from_hex(digits)?;
+                    settings.files.push(PlacedFile { path: path.to_owned(), mode: mode.parse().ok()?, contents });
                 }
                 "secret" => {
                     let (name, digits) = value.split_once(':')?;
@@ -229,6 +246,7 @@ mod tests {
                 overrides: ContainerConfig { env: vec![text.clone()], ..ContainerConfig::default() },
                 is_pid1: Some(flag),
                 mounts: vec![Mount { serial: "data".into(), path: text.clone(), is_read_only: flag }],
+                files: vec![PlacedFile { path: text.clone(), mode: 0o600, contents: contents.clone() }],
                 secret_files: vec![("KEY".into(), contents)],
                 unmounted: vec![text.clone()],
                 last_mounted: vec![text.clone()],

@@ -11,6 +11,7 @@ pub mod dial;
 pub mod duration;
 pub mod env_file;
 mod escape;
+pub mod guest_file;
 mod hex;
 pub mod host;
 pub mod kv;

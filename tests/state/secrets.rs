@@ -69,7 +69,7 @@ fn token(cluster: &Cluster) -> &Secret {
 }
 
 fn job_with(variable: &str, name: &str) -> Command {
-    let wanted = JobSecret { variable: variable.to_owned(), name: name.to_owned(), as_file: false };
+    let wanted = JobSecret { variable: variable.to_owned(), name: name.to_owned(), as_file: false, place: None };
     let env = vec![("TAKEN".to_owned(), String::new())].into();
     let spec = JobSpec { secrets: vec![wanted].into(), env, ..job_spec() };
     Command::JobNew { request: Box::new(spec.into()), key: None }

@@ -130,6 +130,13 @@ impl RestoreSpec {
         Ok(())
     }
 
+    /// Removes the saved files, and returns the verb that sets them. With them, the spec could exceed one write.
+    pub(super) fn take_files(&mut self) -> Option<String> {
+        let files = self.saved.extract_if(.., |(key, _)| key == "file");
+        let words = String::from_iter(files.map(|(_, value)| format!(" file={}", attrs::quote(&value))));
+        (!words.is_empty()).then(|| format!("set{words}\n"))
+    }
+
     pub(super) fn set_image(&mut self, image: &str) {
         self.saved.retain(|(key, _)| key != "image");
         self.given.retain(|(key, _)| key != "image");

@@ -194,6 +194,7 @@ impl Restore<'_> {
         let is_set_later = self.manifest.image_changed && self.manifest.disk.is_some() && !lacks_image;
         let later_image = self.spec.values("image").pop().filter(|_| is_set_later);
         self.spec.drop_unusable(client).await?;
+        let set_files = self.spec.take_files();
         if let Some(owner) = &self.manifest.owner
             && matches!(read_if_exists(client, &format!("users/{owner}/status")).await, Ok(None))
         {
@@ -213,6 +214,9 @@ impl Restore<'_> {
             created.vm = Some(id.clone());
             if let Some(image) = later_image {
                 vms::control(client, &id, &format!("set image={}\n", quote(&image))).await?;
+            }
+            if let Some(verb) = &set_files {
+                vms::control(client, &id, verb).await?;
             }
             self.spec.note_dropped_secrets(client, &id).await?;
             let filling = interruptible(client, &mut signals, self.complete(operation, &id));

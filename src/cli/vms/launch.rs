@@ -2,7 +2,7 @@
 
 use super::parse_duration;
 use super::wait::{self, Deadline};
-use crate::userdata;
+use crate::{local_files, userdata};
 use blixard_backup::operation::is_supported;
 use blixard_client::view::{self, VmState};
 use blixard_client::{Cluster, Vm};
@@ -30,6 +30,9 @@ pub struct Launch {
     /// Set env= from a file of NAME=VALUE lines; may be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Give a container a copy of a small file, read-only; may be repeated
+    #[arg(long, value_name = "FILE:/PATH[:MODE]")]
+    file: Vec<String>,
     /// A file of cloud-init user data, #cloud-config or a script; '-' is the standard input
     #[arg(long, value_name = "FILE")]
     userdata: Option<PathBuf>,
@@ -83,8 +86,10 @@ fn spec_line(launch: &Launch) -> Result<String, Failure> {
         )));
     }
     let positional = [format!("image={}", launch.image), format!("name={}", launch.name)];
+    let files = launch.file.iter().map(|file| format!("file={file}"));
+    let attrs = local_files::in_words(&Vec::from_iter(launch.attrs.iter().cloned().chain(files)))?;
     // A key file may have CRLF line ends.
-    let words = positional.iter().chain(&launch.attrs).map(|word| quote_attribute(&word.replace('\r', "")));
+    let words = positional.iter().chain(&attrs).map(|word| quote_attribute(&word.replace('\r', "")));
     let variables = env_file::attributes(&launch.env_file)?;
     Ok(variables.iter().map(|word| quote_attribute(word)).chain(words).collect::<Vec<_>>().join(" ") + "\n")
 }

@@ -5,11 +5,11 @@ use super::children::Children;
 use super::describe;
 use super::group::Group;
 use super::wait::{self, Deadline};
-use crate::kind;
 use crate::objects::read::read_one;
 use crate::objects::write::{
     NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, for_each, split_operands, verb_line,
 };
+use crate::{kind, local_files};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::env_file;
@@ -37,6 +37,9 @@ pub struct Set {
     /// Replace env= with a file of NAME=VALUE lines; may be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Add a file to a container, or replace the one at that path; may be repeated
+    #[arg(long, value_name = "FILE:/PATH[:MODE]")]
+    file: Vec<String>,
     /// Do not ask before mount= drops a mount
     #[arg(short, long)]
     yes: bool,
@@ -65,7 +68,8 @@ pub struct Delete {
 impl Set {
     pub(super) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let (names, attrs) = split_operands(&self.objects);
-        let attrs = [&env_file::attributes(&self.env_file)?, attrs].concat();
+        let files = Vec::from_iter(self.file.iter().map(|file| format!("file+={file}")));
+        let attrs = local_files::in_words(&[&env_file::attributes(&self.env_file)?, attrs, &files].concat())?;
         if attrs.is_empty() {
             return Err(NO_ATTRIBUTE);
         }

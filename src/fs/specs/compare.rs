@@ -21,7 +21,7 @@ pub(super) fn differences(docs: &[AttributeDoc], old: &str, new: &str) -> String
         }
         changes.push(match key {
             // It may hold a token, and reports end up in the logs of CI.
-            "url" | "env" => key.to_owned(),
+            "url" | "env" | "file" => key.to_owned(),
             _ => format!("{key} {} -> {}", print(&old), print(&new)),
         });
     }

@@ -75,6 +75,7 @@ fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
     {
         new.cdrom.clone_from(&old.spec.cdrom);
     }
+    keep_order(&old.spec.service.files, &mut new.service.files);
     keep_order(&old.spec.checks, &mut new.checks);
     new.mac.take_if(|mac| *mac == old.mac());
     new.storage.take_if(|name| !old.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));

@@ -113,6 +113,7 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
         .optional_line("newer-image", view.newer_image.as_ref())
         .optional_line("first-image", view.first_image.as_ref())
         .optional_line("mounts", word_list(&mounts(state, vm)))
+        .optional_line("files", word_list(&Vec::from_iter(current.service.files.iter().map(|file| &file.place.path))))
         .optional_line("after", comma_list::print_any(&vm.spec.service.after))
         .optional_line("firmware", current.firmware)
         .optional_line("cdrom", current.cdrom.as_deref())

@@ -162,7 +162,7 @@ fn machine(spec: &VmSpec) -> view::Machine {
     })
 }
 
-/// The spec as a reader sees it. `env=` and the commands of checks are for those who may run commands in the guest.
+/// The spec as a reader sees it. `env=`, `file=` and the commands of checks are for those who may enter the guest.
 pub(super) fn visible_spec(vm: &Vm, sees_commands: bool) -> Cow<'_, VmSpec> {
     let mut spec = Cow::Borrowed(&*vm.spec);
     if sees_commands {
@@ -173,6 +173,9 @@ pub(super) fn visible_spec(vm: &Vm, sees_commands: bool) -> Cow<'_, VmSpec> {
     }
     if !spec.service.env.is_empty() {
         spec.to_mut().service.env.clear();
+    }
+    if !spec.service.files.is_empty() {
+        spec.to_mut().service.files.clear();
     }
     spec
 }

@@ -26,7 +26,7 @@ pub(crate) async fn open_secrets(
     wanted: &[JobSecret],
 ) -> Result<Vec<AttemptSecret>, AdapterError> {
     let (mut secrets, mut variable_bytes) = (Vec::new(), 0);
-    for JobSecret { variable, name, as_file } in wanted {
+    for JobSecret { variable, name, as_file, .. } in wanted {
         let store = store.ok_or_else(|| AdapterError::Failed("this node has no key store".to_owned()))?;
         let value = open_for_guest(store, owner, name).await.map_err(|refusal| match refusal.code {
             Code::Again | Code::TimedOut | Code::NoSpace => AdapterError::Failed(refusal.message),

@@ -46,6 +46,7 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),
         "VOLUME:/PATH[:ro]" => (format!("v{number}:/srv/a {number}:ro"), ""),
+        "/PATH[:MODE]:=TEXT" => (format!("/etc/a {number}:600:base64=AP8="), ""),
         "CHECK" => (format!("exec:test -e /run/{number}"), ""),
         "PUBLIC-KEY" => (format!("{SSH_KEY} key {number}"), ""),
         "[ADDRESS:]HOSTPORT:GUESTPORT[/udp]" => (format!("{number}:80"), ""),

@@ -169,6 +169,11 @@ pub(super) fn check_container_attributes(state: &State, spec: &VmSpec, is_contai
             "invalid {name}=: it needs a container image, and '{image}' is none; leave it out"
         )));
     }
+    if spec.service.has_files() && !is_container {
+        return Err(Refusal::invalid(format!(
+            "invalid secret=: a path needs a container image, and '{image}' is none; use VARIABLE:NAME:file"
+        )));
+    }
     let has_check = state.container_info(&spec.image).is_some_and(|info| !info.health_check.is_empty());
     if spec.checks.contains(&HealthCheck::Image) && !has_check && image != RESTORED_CONTAINER {
         return Err(Refusal::invalid(format!(

@@ -39,7 +39,7 @@ impl AuditView {
             AuditView::Open => &["lock=", "program="],
             AuditView::Private => &[
                 "lock=", "program=", "token=", "comment=", "check=", "check+=", "check-=", "env=", "env+=", "env-=",
-                "why=", "error=",
+                "why=", "error=", "file=", "file+=", "file-=",
             ],
         }
     }

@@ -1,6 +1,7 @@
 //! A guest whose root is a container image. guest-image/container mounts that root.
 
 mod entry_point;
+mod files;
 mod first_files;
 mod host;
 mod output;

@@ -1,4 +1,4 @@
-//! What precedes the entry point: the VM's settings, its system, its volumes and its secrets.
+//! What precedes the entry point: the VM's settings, its system, its volumes, its secrets and its files.
 
 use std::fs;
 use std::io::{self, Write};
@@ -11,7 +11,7 @@ use rustix::mount::{MountFlags, mount};
 
 use super::first_files::FirstFiles;
 use super::host::{Host, is_lost};
-use super::{SETTINGS_FILE, systems, volumes, with_context};
+use super::{SETTINGS_FILE, config, files, systems, volumes, with_context};
 
 /// Waits for the host, and again whenever the connection is lost. Also returns the last connection.
 pub(super) fn run(listener: &UnixListener) -> io::Result<(Host, io::Result<Settings>)> {
@@ -41,6 +41,7 @@ fn attempt(host: &mut Host) -> io::Result<Settings> {
     first_files.record(&settings);
     write_secrets(&settings.secret_files).map_err(with_context(format!("cannot write {SECRETS_DIR}")))?;
     fs::write(SETTINGS_FILE, text)?;
+    files::mount_all(&settings, &config().unwrap_or_default().user)?;
     Ok(settings)
 }
 

@@ -1,12 +1,14 @@
-//! A VM's `env=` and `secret=`, with the secrets' values.
+//! A VM's `env=`, `secret=` and `file=`, with the secrets' values.
 
 use std::time::Duration;
 
 use blixard_engine_adapters::AdapterError;
 use blixard_engine_state::Vm;
+use blixard_engine_state::vm::spec::FilePlace;
 use blixard_guest::client::GuestClient;
 use blixard_guest::container::SECRETS_DIR;
 use blixard_guest::script;
+use blixard_guest::service::PlacedFile;
 use blixard_text::Refusal;
 
 use crate::AgentShared;
@@ -21,21 +23,31 @@ cat > ".$$" && mv ".$$" "$1""#;
 
 pub(super) struct Environment {
     pub(super) variables: Vec<(String, String)>,
+    /// Those in [`SECRETS_DIR`].
     pub(super) files: Vec<(String, Vec<u8>)>,
+    pub(super) placed_files: Vec<PlacedFile>,
 }
 
 impl Environment {
     pub(super) async fn of(shared: &AgentShared, vm: &Vm) -> Result<Environment, AdapterError> {
         let service = &vm.effective_spec().service;
-        let mut environment = Environment { variables: service.env.to_vec(), files: Vec::new() };
-        for secret in open_secrets(shared.options.key_store.as_deref(), &vm.owner, &vm.usable_secrets()).await? {
+        let placed_files = service.files.iter().map(|file| placed(&file.place, &file.contents)).collect();
+        let mut environment = Environment { variables: service.env.to_vec(), files: Vec::new(), placed_files };
+        let wanted = vm.usable_secrets();
+        let secrets = open_secrets(shared.options.key_store.as_deref(), &vm.owner, &wanted).await?;
+        for (secret, wanted) in secrets.into_iter().zip(&wanted) {
             environment.variables.push(secret.env_entry(SECRETS_DIR));
+            environment.placed_files.extend(wanted.place.as_ref().map(|place| placed(place, &secret.value)));
             if secret.as_file {
                 environment.files.push((secret.variable, secret.value.to_vec()));
             }
         }
         Ok(environment)
     }
+}
+
+fn placed(place: &FilePlace, contents: &[u8]) -> PlacedFile {
+    PlacedFile { path: place.path.clone(), mode: place.mode, contents: contents.to_vec() }
 }
 
 /// Writes the secrets' files into a guest without a supervisor, and returns the variables for a command.

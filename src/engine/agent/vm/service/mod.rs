@@ -14,6 +14,7 @@ use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::vm::ServiceStatus;
 use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
+use blixard_guest::Feature;
 use blixard_guest::client::{ClientError, GuestClient, is_unsupported};
 use blixard_guest::script::ScriptError;
 use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, Settings, Supervisor};
@@ -30,6 +31,7 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Dura
 /// A guest needs one for each mount and each `VOLUME`, and a few more. Others must not flood the log.
 const PROMPT_MESSAGES_MAX: usize = 64;
 const THROTTLE_DELAY: Duration = Duration::from_secs(10);
+const NO_FILES: &str = "the agent in 'tiny' is too old to place files; run 'blixard image import tiny' on its node";
 
 /// All but the first are failures of the service.
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +120,9 @@ impl ServiceFollower {
                 if !vm.is_preparing_service() {
                     self.report(ServiceStatus::Preparing).await;
                 }
+                if vm.effective_spec().service.has_files() && !guest.has(Feature::Files).await? {
+                    return Err(Refusal::invalid(NO_FILES).into());
+                }
                 let mut environment = Environment::of(&self.shared, &vm).await?;
                 let trust = match trust::install(&self.shared, vm.id, guest).await {
                     Err(TrustError::Guest(ScriptError::Agent(lost))) => return Err(lost.into()),
@@ -183,6 +188,7 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         is_pid1: service.pid1,
         mounts: mounts.collect(),
         secret_files: environment.files,
+        files: environment.placed_files,
         unmounted: state.unmounted_volumes(spec),
         last_mounted: vm.last_mounted().to_vec(),
         first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),

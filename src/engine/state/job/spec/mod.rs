@@ -154,6 +154,9 @@ impl JobSpec {
         JobSpec::ATTRIBUTES.check(self)?;
         self.check_count()?;
         secrets::check_distinct(&self.secrets, &self.env)?;
+        if self.secrets.iter().any(|secret| secret.place.is_some()) {
+            return Err(Refusal::invalid("invalid secret=: only a VM takes a path; use VARIABLE:NAME:file"));
+        }
         if self.deadline_ms.is_some_and(|deadline| Some(deadline) <= self.at_ms) {
             return Err(Refusal::invalid("invalid deadline=: it must be later than at="));
         }
@@ -226,7 +229,8 @@ impl JobRequest {
     /// The rules that this request needs.
     pub(crate) fn since(&self) -> u8 {
         let table = JobSpec::ATTRIBUTES;
-        table.since(&self.spec, ENTRY_FORMAT_MIN).max(table.given_since(self, ENTRY_FORMAT_MIN))
+        let attributes = table.since(&self.spec, ENTRY_FORMAT_MIN).max(table.given_since(self, ENTRY_FORMAT_MIN));
+        attributes.max(secrets::secrets_since(&self.spec.secrets))
     }
 
     /// The query to match against the routing rules.

@@ -1,8 +1,12 @@
 //! The attribute `secret=` of jobs and VMs.
 
 use super::syntax::check_variable;
+use crate::ENTRY_FORMAT_MIN;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::rules::RULES_CALLS;
+use crate::vm::spec::FilePlace;
 use blixard_text::{Refusal, name};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -21,12 +25,25 @@ pub struct JobSecret {
     pub name: String,
     /// The value is in a file, and the variable has the file's path.
     pub as_file: bool,
+    /// In a container's VM, the file is there too.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub place: Option<FilePlace>,
 }
 
 impl fmt::Display for JobSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}{}", self.variable, self.name, if self.as_file { ":file" } else { "" })
+        write!(f, "{}:{}", self.variable, self.name)?;
+        match &self.place {
+            Some(place) => write!(f, ":{place}"),
+            None if self.as_file => f.write_str(":file"),
+            None => Ok(()),
+        }
     }
+}
+
+/// The rules that their forms need.
+pub(crate) fn secrets_since(secrets: &[JobSecret]) -> u8 {
+    if secrets.iter().any(|secret| secret.place.is_some()) { RULES_CALLS } else { ENTRY_FORMAT_MIN }
 }
 
 pub(crate) fn check_distinct(secrets: &[JobSecret], env: &[(String, String)]) -> Result<(), Refusal> {
@@ -44,15 +61,18 @@ impl Syntax<ThinVec<JobSecret>> for SecretList {
     }
 
     fn parse(&self, word: Word<'_>) -> Result<ThinVec<JobSecret>, Refusal> {
-        let parts: Vec<&str> = word.text.split(':').collect();
-        let ([variable, name] | [variable, name, "file"]) = parts.as_slice() else {
+        let (variable, name, as_file, place) = match *Vec::from_iter(word.text.splitn(3, ':')) {
+            [variable, name] => (variable, name, false, None),
+            [variable, name, "file"] => (variable, name, true, None),
+            [variable, name, place] if place.starts_with('/') => (variable, name, true, Some(place.parse()?)),
             // The text is not shown, because it may be a value that was given by mistake.
-            return Err(Refusal::invalid(
-                "invalid secret=: expected VARIABLE:NAME or VARIABLE:NAME:file, as in secret=TOKEN:token",
-            ));
+            _ => {
+                return Err(Refusal::invalid(
+                    "invalid secret=: expected VARIABLE:NAME or VARIABLE:NAME:file, as in secret=TOKEN:token",
+                ));
+            }
         };
-        let (variable, name) = ((*variable).to_owned(), (*name).to_owned());
-        Ok(ThinVec::from(vec![JobSecret { variable, name, as_file: parts.len() == 3 }]))
+        Ok(ThinVec::from(vec![JobSecret { variable: variable.to_owned(), name: name.to_owned(), as_file, place }]))
     }
 
     fn merge(&self, secrets: &mut ThinVec<JobSecret>, more: ThinVec<JobSecret>) {

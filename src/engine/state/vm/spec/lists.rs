@@ -1,6 +1,6 @@
 //! The attributes that are lists: `ATTR+=` and `ATTR-=`, and the items that `ATTR=` drops.
 
-use super::{Mount, SpecChanges, VmSpec};
+use super::{GuestFile, Mount, SpecChanges, VmSpec};
 use crate::job::spec::JobSecret;
 use crate::network::EgressRule;
 use crate::vm::device::NicSpec;
@@ -69,6 +69,7 @@ const LISTS: &[List] = &[
     list!("env", service.env, Kind::Sorted),
     list!("secret", service.secrets, Kind::Ordered),
     list!("mount", service.mounts, Kind::Ordered),
+    list!("file", service.files, Kind::Ordered),
     list!("after", service.after, Kind::Ordered),
     list!("http", serving.http, Kind::Ordered),
     list!("host", serving.hosts, Kind::Ordered),
@@ -225,6 +226,13 @@ impl Item for (String, String) {
 impl Item for JobSecret {
     fn label(&self) -> String {
         self.variable.clone()
+    }
+}
+
+/// Its contents are private.
+impl Item for GuestFile {
+    fn label(&self) -> String {
+        self.place.path.clone()
     }
 }
 

@@ -1,5 +1,6 @@
 //! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
 
+mod file;
 mod lists;
 mod service;
 mod serving;
@@ -8,6 +9,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use file::{FilePlace, GuestFile};
 pub use lists::ListEdit;
 pub use service::{Mount, ServiceChanges, ServiceSpec};
 pub use serving::{ServingChanges, ServingSpec};
@@ -17,6 +19,7 @@ use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_
 use crate::TreeAccess;
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
+use crate::job::spec::secrets::secrets_since;
 use crate::network::EgressRule;
 use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
@@ -231,6 +234,7 @@ impl VmSpec {
             .max(values)
             .max(checks_since(&self.checks))
             .max(egress_since(&self.egress))
+            .max(secrets_since(&self.service.secrets))
     }
 
     /// The memory and CPUs that a start needs.
@@ -341,6 +345,7 @@ impl SpecChanges {
         let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
         let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
+        let attributes = attributes.max(secrets_since(self.service.secrets.as_deref().unwrap_or_default()));
         if !self.list_edits.is_empty() {
             return attributes.max(RULES_CALLS);
         }

@@ -1,12 +1,14 @@
 //! The attributes that say what a VM runs, with which variables and volumes, and after which other VMs.
 
+use super::file::{FilePlace, GuestFile, guest_path};
 use crate::attr_table::spec_and_changes;
 use crate::job::spec::process::ProcessChanges;
 use crate::job::spec::secrets::check_distinct;
 use crate::job::spec::{JobSecret, ProcessSpec};
 use crate::support::rare::shared_default;
 use blixard_text::attrs::shown;
-use blixard_text::{Refusal, name};
+use blixard_text::{Refusal, guest_file, name};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::Path;
@@ -14,9 +16,6 @@ use std::str::FromStr;
 use thin_vec::ThinVec;
 
 pub(super) const AFTER_MAX: usize = 16;
-const PATH_BYTES_MAX: usize = 1_024;
-/// A volume there would hide what the guest itself needs.
-const RESERVED_DIRS: [&str; 4] = ["/.blixard", "/dev", "/proc", "/sys"];
 
 spec_and_changes! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +29,8 @@ spec_and_changes! {
         pub mounts: Vec<Mount> = Vec::new() => Option<Vec<Mount>>,
         /// The names of the VMs that a start waits for.
         pub after: Vec<String> = Vec::new() => Option<Vec<String>>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub files: Vec<GuestFile> = Vec::new() => Option<Vec<GuestFile>>,
     }
 
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +51,35 @@ impl ServiceSpec {
                 return Err(Refusal::invalid(format!("invalid mount={mount}: mount={other} has its volume or path")));
             }
         }
+        self.check_files()?;
         check_distinct(&self.secrets, &self.env)
+    }
+
+    fn check_files(&self) -> Result<(), Refusal> {
+        guest_file::check_size(self.files.iter().map(|file| file.contents.len()).sum())?;
+        let mut taken = Vec::from_iter(self.mounts.iter().map(|mount| &mount.path));
+        let mut places = Vec::from_iter(self.files.iter().map(|file| &file.place).chain(self.secret_places()));
+        // A file must not be in the place of another's directory either.
+        places.sort_by_key(|place| std::cmp::Reverse(place.path.len()));
+        for FilePlace { path, .. } in places {
+            if let Some(other) = taken.iter().find(|other| Path::new(other).starts_with(path)) {
+                return Err(Refusal::invalid(format!(
+                    "invalid path '{}': another file, secret or mount is at '{}'",
+                    shown(path),
+                    shown(other)
+                )));
+            }
+            taken.push(path);
+        }
+        Ok(())
+    }
+
+    fn secret_places(&self) -> impl Iterator<Item = &FilePlace> {
+        self.secrets.iter().filter_map(|secret| secret.place.as_ref())
+    }
+
+    pub fn has_files(&self) -> bool {
+        !self.files.is_empty() || self.secret_places().next().is_some()
     }
 
     /// The name of the first attribute that is set and needs a container image.
@@ -60,6 +89,7 @@ impl ServiceSpec {
             ("argv", !self.argv.is_empty()),
             ("pid1", self.pid1.is_some()),
             ("mount", !self.mounts.is_empty()),
+            ("file", !self.files.is_empty()),
         ];
         given.into_iter().find(|(_, is_given)| *is_given).map(|(name, _)| name).or(self.process.first_given())
     }
@@ -93,15 +123,7 @@ impl FromStr for Mount {
             return Err(invalid("a host's directory cannot be mounted; use 'blixard volume create' and 'blixard cp'"));
         }
         name::check(volume)?;
-        let names = Vec::from_iter(path.split('/').filter(|name| !matches!(*name, "" | ".")));
-        let path = format!("/{}", names.join("/"));
-        if names.contains(&"..") || path.len() > PATH_BYTES_MAX || path.contains(char::is_control) {
-            return Err(invalid("a path has at most 1K, without '..' and control characters"));
-        }
-        if names.is_empty() || RESERVED_DIRS.iter().any(|dir| Path::new(&path).starts_with(dir)) {
-            return Err(invalid("the guest needs that directory itself; choose one such as /data"));
-        }
-        Ok(Mount { volume: volume.to_owned(), path, is_read_only })
+        Ok(Mount { volume: volume.to_owned(), path: guest_path(path).map_err(invalid)?, is_read_only })
     }
 }
 

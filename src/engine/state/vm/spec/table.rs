@@ -1,5 +1,6 @@
 //! The table of VM attributes.
 
+use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
 use super::serving::{Hosts, IDLE_MS, Ports};
 use super::syntax::{
@@ -18,8 +19,8 @@ use crate::job::spec::secrets::SecretList;
 use crate::job::spec::syntax::Environment;
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
-    RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS, RULES_VOLUME_LIFECYCLE,
-    RULES_VOLUMES,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS,
+    RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::user::names::UserNames;
 use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
@@ -342,7 +343,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     service_row(
         "secret",
         settable!(service.secrets, OrEmpty(SecretList)),
-        "a secret's value in a variable, as for jobs",
+        "a secret's value in a variable, as for jobs; VARIABLE:NAME:/PATH[:MODE] puts its file there in a container",
     )
     .json_key("secrets")
     .dropped_by(&[Heir::NewOwner]),
@@ -405,6 +406,15 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("reserve", settable!(serving.reserve, Optional(YesNo)), "whether its memory stays reserved while it sleeps")
         .since(RULES_VOLUME_LIFECYCLE)
         .default_text("yes"),
+    row(
+        "file",
+        settable!(service.files, Repeated { form: "/PATH[:MODE]:=TEXT", limit: FILES_MAX }),
+        "a read-only file in a container; :base64=DATA gives any bytes; 32K for all together",
+    )
+    .since(RULES_CALLS)
+    .json_key("files")
+    .at_next_start()
+    .private(),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -62,7 +62,7 @@ fn each_heir_gets_its_attributes() {
             "image cpus memory disk restart grace ha affinity anti-affinity place firmware cdrom ssh-key check \
              check-every check-timeout check-grace check-rise check-fall on-unhealthy snapshot-every snapshot-keep \
              cpu-model hardware note nic display tpm secure-boot ejected boot-order disk-bus nic-model volume env cmd \
-             argv entrypoint user workdir pid1 mount after tree http idle reserve",
+             argv entrypoint user workdir pid1 mount after tree http idle reserve file",
         ),
     ];
     let (source, _) = TABLE.with_every_attribute();
