@@ -101,10 +101,10 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
             // The restore would find damage only after the VM has stopped.
             verify(&store, &catalog.select(Some(backup))?.backup, &mut ChunkSet::default())
         }
-        Action::Restore { backup, name, replace, attributes } => {
+        Action::Restore { backup, name, replace, is_trial, attributes } => {
             let mut store = Store::open(dir);
             store.progress.enable();
-            let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, attributes.clone());
+            let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, *is_trial, attributes.clone());
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
     }

@@ -19,6 +19,9 @@ pub struct RestoreVm {
     /// Replace the disk and volumes of the existing, stopped VM, once the backup has been verified
     #[arg(long, conflicts_with_all = ["list", "check"])]
     pub(super) replace: bool,
+    /// Always restore a new VM with new volumes, which reaches nothing; they are deleted together after a day
+    #[arg(long, conflicts_with_all = ["list", "check", "replace", "missing"])]
+    pub(super) trial: bool,
     /// Restore every missing disk of the cluster from its newest backup; fails if any stays missing
     #[arg(long, conflicts_with_all = ["list", "check", "attrs", "name", "replace", "backup"])]
     pub(super) missing: bool,

@@ -22,7 +22,7 @@ pub(super) async fn restore(
     wanted: Wanted,
 ) -> Result<(), Failure> {
     let cluster = &catalog.cluster;
-    let is_copy = arguments.name.as_ref().is_some_and(|name| *name != chosen.subject);
+    let is_copy = arguments.trial || arguments.name.as_ref().is_some_and(|name| *name != chosen.subject);
     let lacks_data = |vm: &&view::Vm| vms::lacks_disk(vm) || cluster.missing_volumes_of(vm).next().is_some();
     let filled = if is_copy || arguments.replace { None } else { cluster.vms.get(&chosen.identity).filter(lacks_data) };
     let mut source = Source::new(store, catalog, chosen, wanted, filled)?;
@@ -69,6 +69,9 @@ async fn restore_volume(
     arguments: &RestoreVm,
     source: &Source<'_>,
 ) -> Result<(), Failure> {
+    if arguments.trial {
+        return Err(Failure::InvalidArguments("--trial needs the backup of a VM; --name restores a copy of a volume"));
+    }
     if !arguments.attrs.is_empty() {
         return Err(Failure::InvalidArguments("the backup of a volume takes no ATTR=VALUE"));
     }

@@ -35,8 +35,14 @@ impl RestoreVm {
         if self.list { list(store, &catalog, true) } else { check(store, &catalog, self.backup.as_deref()) }
     }
 
-    pub(super) fn of(backup: String, name: Option<String>, replace: bool, attrs: Vec<String>) -> RestoreVm {
-        RestoreVm { backup: Some(backup), name, replace, attrs, ..RestoreVm::default() }
+    pub(super) fn of(
+        backup: String,
+        name: Option<String>,
+        replace: bool,
+        trial: bool,
+        attrs: Vec<String>,
+    ) -> RestoreVm {
+        RestoreVm { backup: Some(backup), name, replace, trial, attrs, ..RestoreVm::default() }
     }
 
     /// Has the plan's node do the work.
@@ -47,8 +53,10 @@ impl RestoreVm {
         let backup = self.backup.as_deref().ok_or(Failure::InvalidArguments("--plan needs --backup or --list"))?;
         let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
         let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
-        let line =
-            format!("backup={} spec={} replace={}{name}\n", quote(backup), quote(&spec), yes_no::print(self.replace));
+        // An older node does not know the attribute.
+        let trial = if self.trial { " trial=yes" } else { "" };
+        let replace = yes_no::print(self.replace);
+        let line = format!("backup={} spec={} replace={replace}{name}{trial}\n", quote(backup), quote(&spec));
         crate::request::send(client, &format!("backups/{plan}/restore"), &line, &format!("restoring {backup}")).await
     }
 }
@@ -74,7 +82,8 @@ pub(super) async fn restore_selected(
 ) -> Result<(), Failure> {
     let which = arguments.backup.as_deref();
     let mut chosen = catalog.select(which)?.clone();
-    if arguments.name.is_none() && has_lost_files(client, &catalog.cluster, &chosen.identity).await {
+    if arguments.name.is_none() && !arguments.trial && has_lost_files(client, &catalog.cluster, &chosen.identity).await
+    {
         catalog.cluster = Inventory::read(client).await?;
     }
     if which == Some(&chosen.name()) {

@@ -1,16 +1,20 @@
 //! Adapts the spec of a backup to the cluster that it is restored on.
 
+use super::arguments::RestoreVm;
 use crate::manifest::Manifest;
-use crate::note;
+use crate::{note, read_if_exists};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_engine_state::backup::is_dropped_by_restore;
+use blixard_engine_state::backup::{is_dropped_by_restore, is_dropped_by_trial};
 use blixard_text::{attrs, name};
 use serde::de::IgnoredAny;
 
 /// The attributes that name an object which a VM can do without, and that object's directory.
 const OPTIONAL_OBJECTS: [(&str, &str); 4] =
     [("storage", "storage"), ("pool", "ipam"), ("node", "nodes"), ("cdrom", "images")];
+
+/// The user's own attributes replace these.
+const TRIAL_DEFAULTS: [(&str, &str); 3] = [("egress", "none"), ("expires", "1d"), ("expire-volumes", "yes")];
 
 /// The attributes of the VM to create.
 #[derive(Debug)]
@@ -46,6 +50,40 @@ impl RestoreSpec {
         let vm_name = new_name.or(manifest.name.as_deref());
         vm_name.map_or(Ok(()), name::check).map_err(|refusal| Failure::Vm(refusal.message))?;
         Ok(RestoreSpec { saved, given, name: vm_name.map(str::to_owned) })
+    }
+
+    /// Makes it that of a disposable copy. Without `--name`, that gets a free name.
+    pub(super) async fn make_trial(
+        &mut self,
+        client: &Cluster,
+        arguments: &RestoreVm,
+        manifest: &Manifest,
+    ) -> Result<(), Failure> {
+        self.saved.retain(|(key, _)| !is_dropped_by_trial(key));
+        let is_saved = |mount: &str| {
+            manifest.volumes.iter().any(|volume| mount.split(':').next() == Some(&volume.settings.serial))
+        };
+        // The copy would later attach the real volume of that name.
+        for (_, mount) in self.saved.extract_if(.., |(key, value)| key == "mount" && !is_saved(value)) {
+            note(format!("mount={mount} is left out: the backup does not have that volume"));
+        }
+        for (key, value) in TRIAL_DEFAULTS {
+            if !arguments.attrs.iter().any(|word| word.split('=').next() == Some(key)) {
+                self.given.push((key.to_owned(), value.to_owned()));
+            }
+        }
+        if arguments.name.is_some() {
+            return Ok(());
+        }
+        let base = format!("{:.50}-trial", self.name.as_deref().unwrap_or("vm"));
+        let mut name = base.clone();
+        let mut number = 1_u32;
+        while read_if_exists(client, &format!("vms/{name}/state")).await?.is_some() {
+            number += 1;
+            name = format!("{base}-{number}");
+        }
+        self.name = Some(name);
+        Ok(())
     }
 
     pub(super) fn has_given_attributes(&self) -> bool {

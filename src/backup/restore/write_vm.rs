@@ -33,7 +33,10 @@ pub(super) async fn restore_vm(
 ) -> Result<String, Failure> {
     let manifest = source.manifest.clone();
     let backup = source.chosen.backup.clone();
-    let spec = RestoreSpec::new(&manifest, arguments.name.as_deref(), &arguments.attrs)?;
+    let mut spec = RestoreSpec::new(&manifest, arguments.name.as_deref(), &arguments.attrs)?;
+    if arguments.trial {
+        spec.make_trial(client, arguments, &manifest).await?;
+    }
     let has_operations = operation::is_supported(client).await?;
     if arguments.replace && manifest.disk.is_none() {
         return Err(Failure::InvalidArguments("--replace needs a backup that has a disk"));
@@ -46,8 +49,8 @@ pub(super) async fn restore_vm(
     }
     let volumes = Vec::from_iter(manifest.volumes.iter().map(|volume| &volume.settings));
     let volumes = serde_json::json!(volumes).to_string();
-    let restore = Restore { client, store, backup, manifest, spec, volumes, has_operations };
-    let reserved = restore.reserve_saved_vm(arguments).await?;
+    let restore = Restore { client, store, backup, manifest, spec, volumes, has_operations, is_trial: arguments.trial };
+    let reserved = if arguments.trial { None } else { restore.reserve_saved_vm(arguments).await? };
     let keeps_disk = reserved.as_ref().is_some_and(|(operation, _)| operation.keeps_disk);
     let is_new = reserved.is_none();
     let id = match reserved {
@@ -55,7 +58,9 @@ pub(super) async fn restore_vm(
         None if arguments.missing => return Err(Failure::Vm("its disk is no longer missing".to_owned())),
         None => restore.create().await?,
     };
-    if is_new && arguments.name.is_none() {
+    if arguments.trial {
+        note_trial(&client.vm(&id).view().await?);
+    } else if is_new && arguments.name.is_none() {
         note_taken_names(&client.vm(&id).view().await?, &source.manifest);
     }
     source.report(keeps_disk);
@@ -63,6 +68,11 @@ pub(super) async fn restore_vm(
         note_other_image(&client.vm(&id).view().await?, &source.manifest);
     }
     Ok(id)
+}
+
+fn note_trial(vm: &view::Vm) {
+    let end = vm.expires.as_ref().map(|time| format!("; it is deleted with its volumes at {time}")).unwrap_or_default();
+    note(format!("start the copy with 'blixard start {}'{end}", vm.label()));
 }
 
 /// A spec file or a script that names the saved volume would use the old data.
@@ -106,6 +116,7 @@ struct Restore<'c> {
     /// The settings of the saved volumes, as JSON.
     volumes: String,
     has_operations: bool,
+    is_trial: bool,
 }
 
 impl Restore<'_> {
@@ -239,6 +250,7 @@ impl Restore<'_> {
             ("volumes", Some(&*self.volumes)),
             ("instance-id", self.manifest.instance_id.as_deref()),
             ("owner", self.manifest.owner.as_deref()),
+            ("trial", self.is_trial.then_some("yes")),
         ];
         let (operation, subject) = Operation::start(self.client, RESTORE_FILE, "create", &attributes).await?;
         Ok((Some(operation), subject.vm.to_string()))

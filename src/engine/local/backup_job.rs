@@ -43,6 +43,7 @@ pub enum Action {
         backup: String,
         name: Option<String>,
         replace: bool,
+        is_trial: bool,
         attributes: Vec<String>,
     },
 }

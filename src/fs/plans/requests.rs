@@ -21,6 +21,7 @@ pub(crate) const RESTORE_USAGE: &str = "\
 # backup=NAME   a line of 'list', or a VM's name or volume_NAME for its newest data; required
 # name=NAME     restores a copy under this name
 # replace=yes   replaces the disks of the existing, stopped VM
+# trial=yes     restores a copy that reaches nothing, and is deleted with its volumes after a day
 # spec='...'    attributes that replace the saved ones; ATTR= leaves one out
 # background=yes  the write starts it, and a close cancels nothing; the reply is its number in 'requests'
 # restart=VM    with replace=yes and background=yes: stops this running or sleeping VM, and starts it after a success
@@ -143,10 +144,14 @@ fn parse_save(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal> {
 
 fn parse_restore(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal> {
     let attributes =
-        Attributes::new(words, &["backup", "name", "replace", "spec", "background", "restart"], "a restore")?;
+        Attributes::new(words, &["backup", "name", "replace", "trial", "spec", "background", "restart"], "a restore")?;
     let spec = attrs::parse_words(attributes.text("spec").unwrap_or_default())?;
     let replace = attributes.parsed("replace", yes_no::parse)?.unwrap_or_default();
     let is_background = attributes.parsed("background", yes_no::parse)?.unwrap_or_default();
+    let is_trial = attributes.parsed("trial", yes_no::parse)?.unwrap_or_default();
+    if is_trial && replace {
+        return Err(Refusal::invalid("invalid restore: trial=yes makes a new VM; leave out replace=yes"));
+    }
     let restart = match attributes.text("restart") {
         None => None,
         Some(name) if replace && is_background => {
@@ -168,6 +173,7 @@ fn parse_restore(open: &OpenContext, words: &[Attr]) -> Result<Request, Refusal>
         backup: backup.to_owned(),
         name: attributes.parsed("name", parse_name)?,
         replace,
+        is_trial,
     };
     Ok(Request { action, is_background, restart })
 }

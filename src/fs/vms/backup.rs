@@ -30,7 +30,7 @@ static RESTORE_VERBS: &[Verb] = &[
     },
     Verb {
         name: "create",
-        attributes: &["spec", "name", "instance-id", "owner", "volumes"],
+        attributes: &["spec", "name", "instance-id", "owner", "volumes", "trial"],
         help: "the same for a new VM, which is deleted if the file is closed first",
         action: VerbAction::Command(create),
     },
@@ -55,7 +55,15 @@ fn saved_vm(attributes: &Attributes<'_>) -> Result<SavedVm, Refusal> {
         |error| Refusal::invalid(format!("invalid volumes=: expected the list that a backup was given: {error}"));
     let volumes =
         attributes.parsed("volumes", |text| serde_json::from_str(text).map_err(malformed))?.unwrap_or_default();
-    Ok(SavedVm { identity, volumes, name: text("name"), owner: text("owner"), instance_id: text("instance-id") })
+    let is_trial = attributes.parsed("trial", yes_no::parse)?.unwrap_or_default();
+    Ok(SavedVm {
+        identity,
+        volumes,
+        is_trial,
+        name: text("name"),
+        owner: text("owner"),
+        instance_id: text("instance-id"),
+    })
 }
 
 fn fill(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {

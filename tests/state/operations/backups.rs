@@ -94,7 +94,7 @@ fn a_restore_fills_a_missing_disk_and_replaces_only_an_unprotected_one() {
 #[test]
 fn a_new_vm_keeps_the_instance_id_and_for_an_admin_the_owner() {
     let [name, owner, instance_id] = ["web", "ann", "saved"].map(|text| Some(text.to_owned()));
-    let saved = SavedVm { name, owner, instance_id, identity: None, volumes: Vec::new() };
+    let saved = SavedVm { name, owner, instance_id, ..SavedVm::default() };
     for (by, owner) in [("root", "ann"), ("bob", "bob")] {
         let mut cluster = four_nodes();
         let restore = OperationRequest::RestoreVm { saved: saved.clone(), spec: Box::new(with_disk()) };

@@ -11,6 +11,8 @@ pub(crate) enum Heir {
     GuestsFork,
     /// A new VM from a backup.
     Restore,
+    /// A restored VM that runs beside its source, and must neither be reached nor be taken for it.
+    Trial,
     /// A new VM that a guest creates. It inherits only the attributes that ask for it.
     Child,
     /// The same VM after `set owner=`.

@@ -34,6 +34,11 @@ pub fn is_dropped_by_restore(attribute: &str) -> bool {
     VmSpec::ATTRIBUTES.is_dropped(attribute, Heir::Restore)
 }
 
+/// The same for the VM of a trial restore.
+pub fn is_dropped_by_trial(attribute: &str) -> bool {
+    VmSpec::ATTRIBUTES.is_dropped(attribute, Heir::Trial)
+}
+
 words!(
     Task: "task" {
         Backup = "backup",

@@ -54,6 +54,9 @@ impl Command {
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()
             }
+            Command::OperationNew(
+                crate::OperationRequest::RestoreVm { saved, .. } | crate::OperationRequest::RestoreDisk { saved, .. },
+            ) if saved.is_trial => RULES_CALLS,
             Command::Declare(Declaration::Vm { spec, .. })
             | Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) => spec.since().max(RULES_VOLUMES),
             Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,

@@ -298,6 +298,7 @@ impl fmt::Display for OperationRequest {
         };
         quoted_attr(f, "name", saved.name.as_deref())?;
         quoted_attr(f, "owner", saved.owner.as_deref())?;
+        unquoted_attr(f, "trial", saved.is_trial.then_some("yes"))?;
         unquoted_attr(f, "identity", saved.identity)
     }
 }

@@ -18,6 +18,7 @@ use crate::{
 };
 
 use blixard_text::Refusal;
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -32,6 +33,9 @@ pub struct SavedVm {
     pub instance_id: Option<String>,
     #[serde(default)]
     pub volumes: Vec<SavedVolume>,
+    /// The new VM's volumes are copies that expire with it, and leave the saved names free.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_trial: bool,
 }
 
 impl SavedVm {
@@ -148,7 +152,8 @@ fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, mut restore: Restore, replace: b
     }
     for volume in &restore.saved.volumes {
         if !restore.keeps_disk || is_missing(tx.state, vm, volume) {
-            restore.volumes.extend(reserve_volume(tx, vm, volume, replace, &mut restore.displaced)?);
+            let is_trial = restore.is_new && restore.saved.is_trial;
+            restore.volumes.extend(reserve_volume(tx, vm, volume, replace, is_trial, &mut restore.displaced)?);
         }
     }
     if let Some(operation) = vm.operations.get_mut(OperationKind::Restore) {

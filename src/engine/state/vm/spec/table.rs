@@ -28,8 +28,9 @@ use crate::vm::device::{ATTACHED_VOLUMES_MAX, BootOrder, DiskBus, Display, FURTH
 use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
 
 /// These run beside their source. A restored VM usually takes its place.
-const SECOND_VMS: &[Heir] = &[Heir::Clone, Heir::Fork];
-const COPIES: &[Heir] = &[Heir::Clone, Heir::Fork, Heir::Restore];
+const SECOND_VMS: &[Heir] = &[Heir::Clone, Heir::Fork, Heir::Trial];
+const COPIES: &[Heir] = &[Heir::Clone, Heir::Fork, Heir::Restore, Heir::Trial];
+const TRIALS: &[Heir] = &[Heir::Trial];
 
 /// A field that only `new` takes.
 macro_rules! fixed {
@@ -96,14 +97,16 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("ip", fixed!(ip, Optional(Address)), "an address in that pool")
         .default_text("the lowest free one")
         .dropped_by(SECOND_VMS),
-    row("restart", settable!(restart, Keyword(RestartPolicy::WORDS)), "when to restart it after it exits"),
+    row("restart", settable!(restart, Keyword(RestartPolicy::WORDS)), "when to restart it after it exits")
+        .dropped_by(TRIALS),
     row("grace", settable!(grace_ms, Duration(GRACE_MS)), "how long a stop waits for the guest").json_key("grace_ms"),
     row(
         "ha",
         settable!(ha, Keyword(HaPolicy::WORDS)),
         "if its node is lost: stay, or restart on another one (not with a local disk)",
     )
-    .at_next_start(),
+    .at_next_start()
+    .dropped_by(TRIALS),
     row(
         "node",
         settable!(constraints.node, Clearable(OrEmpty(Name))),
@@ -118,13 +121,15 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         "affinity",
         settable!(constraints.affinity, Clearable(OrEmpty(Name))),
         "run on the same node as the other VMs with this affinity",
-    ),
+    )
+    .dropped_by(TRIALS),
     row(
         "anti-affinity",
         settable!(constraints.anti_affinity, Clearable(OrEmpty(Name))),
         "never run on the same node as another VM with this anti-affinity",
     )
-    .json_key("anti_affinity"),
+    .json_key("anti_affinity")
+    .dropped_by(TRIALS),
     row("place", settable!(place, Keyword(PlacementPolicy::WORDS)), "how to choose among the eligible nodes"),
     row("priority", settable!(priority, Number(0..=PRIORITY_MAX)), "the order among VMs that wait for capacity")
         .binds_children(),
@@ -196,7 +201,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_MONITORING)
     .default_text("nothing")
-    .json_key("on_unhealthy"),
+    .json_key("on_unhealthy")
+    .dropped_by(TRIALS),
     row(
         "snapshot-every",
         settable!(snapshot_every_ms, Optional(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS)))),
@@ -204,7 +210,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_SNAPSHOTS)
     .default_text("0")
-    .json_key("snapshot_every_ms"),
+    .json_key("snapshot_every_ms")
+    .dropped_by(TRIALS),
     row("snapshot-keep", settable!(snapshot_keep, Optional(Number(SNAPSHOT_KEEP))), "the scheduled snapshots to keep")
         .since(RULES_SNAPSHOTS)
         .default_text("7")
@@ -232,7 +239,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .dropped_by(SECOND_VMS),
     row("tags", settable!(tags, Labels), "words by which lists and commands select it")
         .since(RULES_VOLUMES)
-        .dropped_by(&[Heir::GuestsFork]),
+        .dropped_by(&[Heir::GuestsFork, Heir::Trial]),
     row("users", settable!(users, UserNames), "other users who may start, stop, snapshot and enter it")
         .since(RULES_VOLUMES)
         .dropped_by(COPIES),
@@ -265,14 +272,16 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         "a further NIC; it also takes ,ip= and ,bandwidth=",
     )
     .since(RULES_VOLUMES)
-    .json_key("nics"),
+    .json_key("nics")
+    .dropped_by(TRIALS),
     row(
         "egress",
         settable!(egress, Repeated { form: "none|HOST[:PORT]", limit: ALLOW_RULES_MAX }),
         "allow traffic to a name, *.NAME, an address or a network; all that is not listed is blocked",
     )
     .since(RULES_VOLUMES)
-    .binds_children(),
+    .binds_children()
+    .dropped_by(TRIALS),
     row("display", settable!(display, Optional(Keyword(Display::WORDS))), "a screen, keyboard and pointer")
         .since(RULES_VOLUMES)
         .default_text("none")
@@ -373,20 +382,23 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .json_key("mounts"),
     row("after", settable!(service.after, NameList(AFTER_MAX)), "VMs that a start waits for, up to five minutes")
-        .since(RULES_VOLUME_LIFECYCLE),
+        .since(RULES_VOLUME_LIFECYCLE)
+        .dropped_by(TRIALS),
     row(
         "tree",
         settable!(tree, Optional(Keyword(TreeAccess::WORDS))),
         "what its guest may do in /n/blixard: manage itself, or also create VMs and jobs",
     )
     .since(RULES_VOLUME_LIFECYCLE)
-    .default_text("none"),
+    .default_text("none")
+    .dropped_by(TRIALS),
     row(
         "http",
         settable!(serving.http, Ports),
         "the ports of its web servers, which get names in the cluster's domain",
     )
-    .since(RULES_VOLUME_LIFECYCLE),
+    .since(RULES_VOLUME_LIFECYCLE)
+    .dropped_by(TRIALS),
     row("public", settable!(serving.public, Optional(YesNo)), "whether its names are open without a login")
         .since(RULES_VOLUME_LIFECYCLE)
         .default_text("no")
@@ -402,7 +414,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("0")
-    .json_key("idle_ms"),
+    .json_key("idle_ms")
+    .dropped_by(TRIALS),
     row("reserve", settable!(serving.reserve, Optional(YesNo)), "whether its memory stays reserved while it sleeps")
         .since(RULES_VOLUME_LIFECYCLE)
         .default_text("yes"),

@@ -50,19 +50,20 @@ fn every_field_has_a_row() {
 /// A new attribute fails this test until its heirs are listed here.
 #[test]
 fn each_heir_gets_its_attributes() {
-    let heirs = [Heir::Clone, Heir::Fork, Heir::GuestsFork, Heir::Restore, Heir::NewOwner, Heir::Child];
+    let heirs = [Heir::Clone, Heir::Fork, Heir::GuestsFork, Heir::Restore, Heir::Trial, Heir::NewOwner, Heir::Child];
     let expected = [
-        ("CFGRNC", "pool node arch labels priority allow iops bandwidth nic-bandwidth egress storage"),
-        ("--GRN-", "ip publish protect mac"),
-        ("--G-N-", "users expires expire-volumes public host"),
-        ("CF-RN-", "tags"),
-        ("CFGR--", "secret"),
+        ("CFGRTNC", "pool node arch labels priority allow iops bandwidth nic-bandwidth storage"),
+        ("CFGR-NC", "egress"),
+        ("--GR-N-", "ip publish protect mac"),
+        ("--G--N-", "users expires expire-volumes public host"),
+        ("CF-R-N-", "tags"),
+        ("CFGRT--", "secret"),
+        ("CFGR-N-", "restart ha affinity anti-affinity on-unhealthy snapshot-every nic after tree http idle"),
         (
-            "CFGRN-",
-            "image cpus memory disk restart grace ha affinity anti-affinity place firmware cdrom ssh-key check \
-             check-every check-timeout check-grace check-rise check-fall on-unhealthy snapshot-every snapshot-keep \
-             cpu-model hardware note nic display tpm secure-boot ejected boot-order disk-bus nic-model volume env cmd \
-             argv entrypoint user workdir pid1 mount after tree http idle reserve file",
+            "CFGRTN-",
+            "image cpus memory disk grace place firmware cdrom ssh-key check check-every check-timeout check-grace \
+             check-rise check-fall snapshot-keep cpu-model hardware note display tpm secure-boot ejected boot-order \
+             disk-bus nic-model volume env cmd argv entrypoint user workdir pid1 mount reserve file",
         ),
     ];
     let (source, _) = TABLE.with_every_attribute();

@@ -212,14 +212,16 @@ pub(super) fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<Nam
 /// A new volume that is plugged into a stopped VM. If the name is taken, it gets the VM's number or a higher one.
 pub(crate) fn draft_for(tx: &Transaction<'_>, vm: &mut Vm, name: &str, serial: &str) -> Result<NamedVolume, Refusal> {
     check_serial(name).and(check_serial(serial))?;
-    let numbered = (vm.id.0..u64::MAX).map(|number| {
-        let suffix = format!("-{number}");
-        name.chars().take(SERIAL_BYTES_MAX.saturating_sub(suffix.len())).chain(suffix.chars()).collect()
-    });
+    let numbered = (vm.id.0..u64::MAX).map(|number| numbered_name(name, number));
     let name = std::iter::once(name.to_owned()).chain(numbered).find(|name| tx.state.volumes.named(name).is_none());
     let volume = NamedVolume { vm: Some(vm.id), ..draft(tx, &name.unwrap_or_default(), &vm.owner)? };
     vm.plug(Plugged::Volume { id: volume.id, serial: Arc::from(serial) })?;
     Ok(volume)
+}
+
+pub(super) fn numbered_name(name: &str, number: u64) -> String {
+    let suffix = format!("-{number}");
+    name.chars().take(SERIAL_BYTES_MAX.saturating_sub(suffix.len())).chain(suffix.chars()).collect()
 }
 
 /// Stores a volume that has no files, and has the node create them.

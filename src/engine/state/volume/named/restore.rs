@@ -40,6 +40,7 @@ pub(crate) fn reserve_volume(
     vm: &mut Vm,
     saved: &SavedVolume,
     replace: bool,
+    is_trial: bool,
     displaced: &mut Vec<NamedVolume>,
 ) -> Result<Option<VolumeId>, Refusal> {
     let old = attached(tx.state, vm, saved).cloned();
@@ -51,7 +52,10 @@ pub(crate) fn reserve_volume(
         remove_volume(tx, old);
     }
     let name = old.as_ref().map_or(&*saved.name, |old| &old.name);
-    let mut volume = NamedVolume { contents: Contents::Blank, ..create::draft_for(tx, vm, name, &saved.serial)? };
+    // A later restore of the real VM needs the saved name.
+    let name = if is_trial { create::numbered_name(name, vm.id.0) } else { name.to_owned() };
+    let draft = create::draft_for(tx, vm, &name, &saved.serial)?;
+    let mut volume = NamedVolume { contents: Contents::Blank, is_copy_for_vm: is_trial, ..draft };
     let node = tx.state.nodes.existing(vm.volume_node()?)?;
     let storage = saved.storage.as_deref().and_then(|name| tx.state.storage_id(Some(name)).ok());
     let storage = storage.filter(|id| tx.state.can_reach(&node, id.as_deref()));
