@@ -371,6 +371,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'blixard_vm_file_system_full{job="blixard", vm="1", path="/data"}', values: '1x5'}
+      - {series: 'blixard_vm_file_system_full{job="blixard", vm="1", path="/"}', values: '0x5'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: BlixardVmFileSystemFull
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, vm: "1", path: /data}
+            exp_annotations:
+              summary: "/data of VM 1 is nearly full."
+              description: "The warning in the VM's status says what to grow."
+
+  - interval: 1m
+    input_series:
       - {series: 'blixard_cluster_backup_overdue{job="blixard", instance="a", plan="one"}', values: '1x60'}
       - {series: 'blixard_cluster_backup_overdue{job="quiet", instance="c", plan="one"}', values: '0x60'}
     alert_rule_test:

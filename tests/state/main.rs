@@ -17,6 +17,7 @@ mod eviction;
 mod health;
 mod hooks;
 mod image_imports;
+mod image_updates;
 mod job_times;
 mod jobs;
 mod layout;

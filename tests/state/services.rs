@@ -6,6 +6,7 @@ use crate::secrets::with_token;
 use crate::snapshots::{fail, finish, take_all};
 use blixard::engine::state::image::{ContainerInfo, ImportReport, ImportRequest};
 use blixard::engine::state::vm::ServiceStatus;
+use blixard::engine::state::vm::file_systems::FileSystem;
 use blixard::engine::state::{
     ActualState, Command, DiskFormat, DiskImage, Firmware, Principal, Reply, SpecChanges, VmReport, VmSpec, VmVerb,
     VolumeChanges, VolumeSource,
@@ -13,7 +14,7 @@ use blixard::engine::state::{
 use blixard::text::attrs::parse_line;
 
 /// The images `a`, `b` and `c` have the `VOLUME` /data.
-fn with_containers() -> Cluster {
+pub fn with_containers() -> Cluster {
     let mut cluster = Cluster::new();
     for name in ["a", "b", "c"].map(str::to_owned) {
         cluster.submit_ok(user("root"), Command::ImageImport { name: name.clone(), request: ImportRequest::default() });
@@ -26,17 +27,17 @@ fn with_containers() -> Cluster {
     cluster
 }
 
-fn changes(line: &str) -> SpecChanges {
+pub fn changes(line: &str) -> SpecChanges {
     let mut changes = SpecChanges::default();
     VmSpec::ATTRIBUTES.parse_given(&mut changes, &parse_line(line).unwrap()).unwrap();
     changes
 }
 
-fn with(line: &str) -> VmSpec {
+pub fn with(line: &str) -> VmSpec {
     spec().with_changes(&changes(line))
 }
 
-fn set(vm: u64, changes: SpecChanges) -> Command {
+pub fn set(vm: u64, changes: SpecChanges) -> Command {
     verb(vm, VmVerb::Set { name: None, changes })
 }
 
@@ -45,13 +46,13 @@ fn create(cluster: &mut Cluster, by: &str, command: Command) -> u64 {
     id
 }
 
-fn running(with_data: &[&str]) -> VmReport {
+pub fn running(with_data: &[&str]) -> VmReport {
     let with_data = Some(with_data.iter().map(|dir| (*dir).to_owned()).collect());
     VmReport::Service(ServiceStatus::Running { is_steady: true, with_data })
 }
 
 #[track_caller]
-fn assert_refused(cluster: &mut Cluster, command: Command, text: &str) {
+pub fn assert_refused(cluster: &mut Cluster, command: Command, text: &str) {
     let (_, message) = cluster.submit_err(user("root"), command);
     assert!(message.contains(text), "{message}");
 }
@@ -59,7 +60,17 @@ fn assert_refused(cluster: &mut Cluster, command: Command, text: &str) {
 #[test]
 fn attributes_that_cannot_work_are_refused() {
     let mut cluster = with_containers();
-    for line in ["cmd=x", "argv=x", "entrypoint=x", "user=x", "workdir=/x", "pid1=yes", "mount=x:/x"] {
+    for line in [
+        "cmd=x",
+        "argv=x",
+        "entrypoint=x",
+        "user=x",
+        "workdir=/x",
+        "pid1=yes",
+        "mount=x:/x",
+        "file=/x:=y",
+        "secret=A:x:/x",
+    ] {
         assert_refused(&mut cluster, new_vm(None, with(line)), "needs a container image");
     }
     for (line, text) in [
@@ -68,11 +79,18 @@ fn attributes_that_cannot_work_are_refused() {
         ("mount=x:/data mount=y:/data/", "has its volume or path"),
         ("mount=x:/data", "not found"),
         ("env=A=1 secret=A:x", "sets A too"),
+        ("file=/a:=1 file=/./a:600:=2", "another file"),
+        ("file=/a:=1 secret=A:x:/a/b", "another file"),
+        ("file=/a:=1 mount=x:/a", "another file"),
+        (&format!("file=/a:={0} file=/b:={0}", "x".repeat(17_000)), "32K together"),
     ] {
         assert_refused(&mut cluster, new_vm(None, with(&format!("image=a {line}"))), text);
     }
     for mount in ["x", "x:data", "x:/", "x:/dev/shm", "x:/a/../proc", "/srv:/srv", "x:/a:z"] {
         assert!(mount.parse::<blixard::engine::state::vm::spec::Mount>().is_err(), "{mount}");
+    }
+    for file in ["a.conf:/etc/a.conf", "etc/a:=1", "/etc/:=1", "/dev/a:=1", "/a:4755:=1", "/a:base64=?"] {
+        assert!(file.parse::<blixard::engine::state::vm::spec::GuestFile>().is_err(), "{file}");
     }
     assert_eq!(with("cmd=x").with_changes(&changes("argv=y")), with("argv=y"));
     let full = with("env=A=1 secret=B:x argv=x entrypoint=x user=x workdir=/x mount=x:/x after=x");
@@ -216,4 +234,27 @@ fn a_failover_does_not_wait() {
     assert_eq!((vm.actual, vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
     node_report(&mut cluster, app, VmReport::Started { pid: 7 }).unwrap();
     assert_eq!(cluster.expect_vm(app).awaited_vm(&cluster.state), Some("db"));
+}
+
+#[test]
+fn a_file_system_is_logged_when_it_changes_and_has_one_event_when_it_fills() {
+    let mut cluster = with_containers();
+    let vm = cluster.running_vm(with("image=a disk=8M check=agent on-unhealthy=restart"));
+    for (used_bytes, inodes_percent, reply, event) in [
+        (500, 1, Reply::Done, None),
+        (505, 1, Reply::Unchanged, None),
+        (900, 1, Reply::Done, Some("file system full: /data is 90% full")),
+        (870, 1, Reply::Done, None),
+        (1_000, 1, Reply::Done, None),
+        (800, 1, Reply::Done, Some("file system freed")),
+        (800, 100, Reply::Done, Some("file system full: /data has used 100% of its inodes")),
+    ] {
+        cluster.events.clear();
+        let one = FileSystem { path: "/data".into(), size_bytes: 1_000, used_bytes, inodes_percent, is_full: false };
+        assert_eq!(cluster.report(vm, VmReport::FileSystems(vec![one.clone(), one])), Ok(reply));
+        assert_eq!(cluster.events.first().map(|event| event.kind.to_string()).as_deref(), event);
+    }
+    assert!(!cluster.expect_vm(vm).needs_health_restart());
+    cluster.report(vm, VmReport::Failed { message: "no space".into(), may_retry: true }).unwrap();
+    assert!(matches!(cluster.expect_vm(vm).file_systems(), [FileSystem { is_full: true, .. }]));
 }

@@ -5,7 +5,7 @@ $ follow() { for block in "${@:2}"; do documented how-to/$1.md $block | quietly;
 $ documented sandboxes.md 1 | sed -n 's/^ *\$ //p' | quietly; grep -x prepared $SCRATCH/output; clean_up
 prepared
 $ grep -o 'blixard [^`]*' $REPOSITORY/docs/how-to/from-proxmox-or-incus.md | quietly; blixard rename web3 web >/dev/null
-$ follow production-cluster 3; follow nightly-backups 1 2; cat vms/trial/wait
+$ follow production-cluster 3; follow nightly-backups 1 2; cat vms/web-trial/wait
 running
 $ follow specs-and-ansible 1 2 3; grep -o -m 1 trial $SCRATCH/output | uniq
 trial

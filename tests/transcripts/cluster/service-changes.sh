@@ -7,10 +7,17 @@ $ blixard run 'echo $A $B $WORD' vm=db env=B=own -f; printf new | blixard secret
 secret=WORD:word
 
 # += keeps the other items. The first volume of a directory takes over its files.
-$ blixard set db mount+=data:/data 2>/dev/null; echo set mount+=extra:/extra env+=C=3 env-=A >vms/db/ctl; again db; started
+$ echo port 1 >$SCRATCH/conf; blixard set db mount+=data:/data --file $SCRATCH/conf:/etc/db/conf 2>/dev/null; echo set mount+=extra:/extra env+=C=3 env-=A >vms/db/ctl; again db; started
 $ guest db 'echo $A $B $C $WORD $(cat /data/row); grep -o /extra /proc/mounts'; fails grep next-start vms/db/status
 private 3 new saved
 /extra
+
+# Its file is in place, and the use of its file systems is known.
+$ guest db 'cat /etc/db/conf'; eventually grep '^file-systems /=.*% /data=' vms/db/status; grep -o '^blixard_vm_file_system_[a-z_]*{.*"/data"' metrics | cut -d{ -f1
+port 1
+blixard_vm_file_system_size_bytes
+blixard_vm_file_system_used_bytes
+blixard_vm_file_system_full
 
 # = names its losses, and a terminal asks before it drops a mount.
 $ answer() { echo $1 | script -qec "blixard $2" /dev/null | tr -d '\r' | grep -ao "$3"; }
