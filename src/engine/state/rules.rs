@@ -28,7 +28,8 @@ pub const RULES_VOLUMES: u8 = 24;
 /// `volume=`, `expire-volumes=`, `hardware=2`, reports of clocks, more schedules and retention rules for plans, and
 /// protection, operations, shared layers and lasting identities for named volumes.
 pub const RULES_VOLUME_LIFECYCLE: u8 = 25;
-/// Calls, `stop wake=yes`, `delete force=yes`, and changes for the next boot of a sleeping VM.
+/// Calls, `stop wake=yes`, `delete force=yes`, changes for the next boot of a sleeping VM, `file=`, updates of images,
+/// trial restores, and reports of guests' file systems.
 pub const RULES_CALLS: u8 = 26;
 
 /// True if one of the events is a raise of the rules.
