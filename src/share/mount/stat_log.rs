@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 /// Some programs examine all files of a directory before they copy the first. Beyond this, the oldest is forgotten.
 const STATS_MAX: usize = 200_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The hash of a process and a file. All shares of a guest run the same program, so they hash alike.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -64,8 +65,13 @@ impl StatLog {
 
     /// Answers the other shares until [`StatLog::close`].
     pub(super) fn serve(&self) {
-        while let Ok((stream, _)) = self.listener.accept() {
-            let _asker_has_ended = self.answer(stream);
+        loop {
+            match self.listener.accept() {
+                Ok((stream, _)) => drop(self.answer(stream)),
+                Err(error) if error.kind() == ErrorKind::InvalidInput => return,
+                // The guest has run out of memory or descriptors.
+                Err(_) => std::thread::sleep(ACCEPT_RETRY_DELAY),
+            }
         }
     }
 

@@ -86,10 +86,11 @@ logo
 
 # Neither can cp or mv through two shares.
 $ blixard share site dev:/www -u 33 >$SCRATCH/inner 2>&1 & share=$!; blixard share . dev:/app >$SCRATCH/outer 2>&1 & first=$!; eventually grep ready $SCRATCH/inner; eventually grep ready $SCRATCH/outer
-$ for line in 'cp /app/site/index /www' 'mv /www/index /app/site'; do fails blixard exec dev -- sh -c "$line"; done; cat site/index; kill $share $first; wait $share $first
+$ for line in 'cp /app/site/index /www' 'mv /www/index /app/site'; do fails blixard exec dev -- sh -c "$line"; done; cat site/index
 cp: ...busy
 mv: ...busy
 page
+$ cp /bin/busybox site/echo; eventually blixard exec dev -- /www/echo; kill $share $first; wait $share $first
 $ blixard --at 10.98.0.1 --identity <(cat $SCRATCH/ann.pem) cpu -n dev -- cat site/index
 page
 
