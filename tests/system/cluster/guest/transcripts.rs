@@ -299,6 +299,37 @@ mod soak {
             assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
             run(local, 2, "postgres");
         }
+
+        #[test]
+        fn postgresql_and_redis_live_a_year() {
+            assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
+            run(local, 1, "service-year");
+        }
+
+        #[test]
+        fn a_service_keeps_its_files_output_and_bytes_through_updates_and_trials() {
+            run(local, 2, "services service-upkeep");
+        }
+    }
+
+    mod docker {
+        use super::*;
+
+        fn require_images() {
+            assert!(std::env::var_os("BLIXARD_DOCKER").is_some(), "run ./soak docker, which builds the images");
+        }
+
+        #[test]
+        fn a_compose_stack_returns_after_a_restart_and_a_restore() {
+            require_images();
+            run(with_ingress, 1, "docker");
+        }
+
+        #[test]
+        fn wireguard_nfs_and_cifs_are_loaded_on_demand() {
+            require_images();
+            run(with_own_images, 1, "modules");
+        }
     }
 
     mod shares {
