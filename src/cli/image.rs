@@ -7,7 +7,6 @@ use blixard_client::view::{Image, ImageState};
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::print;
 use blixard_command::text::quote_attribute;
-use blixard_engine_state::image::update_name;
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -115,7 +114,7 @@ impl Import {
             self.import(client, &own, None).await?;
             return print(b"ready\n");
         };
-        self.import(client, &directory(&update_name(&self.name))?, Some(&old)).await?;
+        self.import(client, &directory(&blixard_text::name::of_update(&self.name))?, Some(&old)).await?;
         let new: Image = client.view(&own).await?;
         print(if new.sha256 == old.sha256 { b"unchanged\n" } else { b"updated\n" })
     }

@@ -5,6 +5,8 @@ use super::attrs::{all_bytes, shown};
 
 /// The maximum length, that of a DNS label (RFC 1035).
 pub const NAME_BYTES_MAX: usize = 63;
+/// Leaves room in the name of an image for the suffix of a version.
+const IMAGE_BASE_BYTES_MAX: usize = 54;
 
 /// The names of files that share a directory with objects, now or in future. No object may use them.
 pub const RESERVED: &[&str] = &["ctl", "events", "json", "list", "new", "status"];
@@ -32,6 +34,16 @@ pub fn check(name: &str) -> Result<(), Refusal> {
         return invalid("it is reserved");
     }
     Ok(())
+}
+
+/// The name under which the next version of an image is imported.
+pub fn of_update(image: &str) -> String {
+    format!("{image:.IMAGE_BASE_BYTES_MAX$}.update")
+}
+
+/// The name that a version of an image has after an update.
+pub fn of_replaced_image(image: &str, sha256: &str) -> String {
+    format!("{image:.IMAGE_BASE_BYTES_MAX$}.{sha256:.8}")
 }
 
 /// Parses the name of a secret. The error does not quote the text, which may be the secret itself.

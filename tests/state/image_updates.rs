@@ -131,6 +131,22 @@ fn a_revert_returns_to_the_replaced_version() {
 }
 
 #[test]
+fn a_vm_that_fails_with_the_update_keeps_its_way_back() {
+    let mut cluster = with_containers();
+    let vm = cluster.running_vm(with("image=a disk=8M"));
+    for digit in ['1', '2'] {
+        boot(&mut cluster, vm);
+        update(&mut cluster, digit);
+        cluster.submit_ok(user("root"), set(vm, changes("image=a")));
+        cluster.verb(vm, VmVerb::Restart).unwrap();
+        cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
+    }
+    boot(&mut cluster, vm);
+    cluster.report(vm, VmReport::Failed { message: "it broke".into(), may_retry: true }).unwrap();
+    assert_refused(&mut cluster, Command::ImagePrune { name: "a".into() }, "may need an earlier version");
+}
+
+#[test]
 fn an_update_needs_the_right_to_the_very_image_and_a_file_of_its_kind() {
     let mut cluster = with_containers();
     let failure = |cluster: &Cluster| cluster.state.images.named("a.update").unwrap().failure().unwrap().to_owned();

@@ -5,7 +5,7 @@ use crate::core::verbs::Attributes;
 use crate::vms::attrs::snapshot_path;
 use blixard_engine_agent::{catalogue, parse_source_url, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::image::{ImageSource, ImportRequest, update_name};
+use blixard_engine_state::image::{ImageSource, ImportRequest};
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Firmware, Permission, State};
 use blixard_fs_tree::OpenMode;
@@ -88,7 +88,7 @@ fn command(context: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Res
         inherit(&mut request, &import.request, &attributes);
     }
     request.updates = Some(name.to_owned());
-    Ok(Command::ImageImport { name: update_name(name), request })
+    Ok(Command::ImageImport { name: blixard_text::name::of_update(name), request })
 }
 
 /// Gives an update the settings of the last import that it does not name itself.

@@ -1,6 +1,8 @@
 //! Applies the commands of images: registration of kernel images, imports, copies and deletion.
 
 use super::import::{check_sha256, check_size};
+use super::owner::check_image_owner;
+use super::removal::delete_image;
 use super::{ContainerInfo, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, SHA256_DIGITS, update};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
@@ -69,20 +71,6 @@ pub(crate) fn image_removed_from_node(tx: &mut Transaction<'_>, image_name: &str
         return delete_image(tx, image_name);
     }
     tx.state.images.store(tx.cx, image, EventKind::Set);
-    Ok(Reply::Done)
-}
-
-pub(crate) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
-    let image = tx.state.images.existing(image_name)?;
-    if let Some(vm) = tx.state.vms.iter().find(|vm| vm.uses_image(image_name)) {
-        return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
-    }
-    if image.disk.is_some() || image.snapshot_being_imported().is_some() {
-        // A drain may have been waiting for a copy of it, or for its import.
-        capacity_freed(tx);
-    }
-    tx.state.images.remove(tx.cx, image_name);
-    update::release_versions(tx, image_name);
     Ok(Reply::Done)
 }
 
@@ -187,18 +175,6 @@ fn check_replaceable(tx: &Transaction<'_>, image: &Image) -> Result<(), Refusal>
         }
         Some(import) if import.status != ImportStatus::Ready => check_image_owner(tx, name),
         _ => exists("; delete it first or choose another name"),
-    }
-}
-
-/// Allows admins, and the owner of an imported image.
-pub(crate) fn check_image_owner(tx: &Transaction<'_>, image_name: &str) -> Result<(), Refusal> {
-    match tx.state.images.named(image_name).filter(|image| image.import.is_some()) {
-        Some(image) => tx.check_permission(
-            AccessTarget::Image(image.id),
-            Permission::Control,
-            format_args!("image '{image_name}'"),
-        ),
-        None => tx.check_permission(AccessTarget::Cluster, Permission::Administer, "images"),
     }
 }
 

@@ -6,13 +6,14 @@ mod container;
 mod copies;
 mod import;
 pub(super) mod invariants;
+pub(super) mod owner;
+pub(super) mod removal;
 pub(super) mod table;
-pub(crate) mod update;
+mod update;
 
 pub use catalogue::CatalogueEntry;
 pub use container::ContainerInfo;
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
-pub use update::update_name;
 
 use super::{ImageId, NodeId};
 use crate::support::keyword_enum::words;

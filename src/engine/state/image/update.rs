@@ -3,27 +3,15 @@
 //! The replaced version stays as an image of its own, and every VM that named the image names that one from then on.
 //! So a name in a VM always stands for the same bytes, and taking the update is an ordinary `set image=`.
 
-use super::apply::{check_image_owner, delete_image};
+use super::owner::check_image_owner;
 use super::{ContainerInfo, ImportRequest};
 use crate::backup::RESTORED_CONTAINER;
 use crate::machine::transaction::Transaction;
 use crate::vm::lifecycle::store_vm;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
-use crate::{DiskFormat, DiskImage, EventKind, Image, Images, Reply, State, Vm};
+use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State, Vm};
 use blixard_text::Refusal;
-use std::collections::BTreeSet;
-
-/// Leaves room in a name for either suffix.
-const BASE_BYTES_MAX: usize = 54;
-
-/// The name under which the next version of an image is imported.
-pub fn update_name(image: &str) -> String {
-    format!("{image:.BASE_BYTES_MAX$}.update")
-}
-
-fn replaced_name(image: &Image) -> String {
-    format!("{:.BASE_BYTES_MAX$}.{:.8}", image.name, image.sha256)
-}
+use blixard_text::name::{of_replaced_image, of_update};
 
 impl Images {
     /// The image that has replaced this one, unless it has the same contents again.
@@ -44,8 +32,8 @@ impl Images {
 /// The image that an import is to replace, if the user may do that.
 pub(super) fn target(tx: &Transaction<'_>, name: &str, request: &ImportRequest) -> Result<Option<Image>, Refusal> {
     let Some(target) = &request.updates else { return Ok(None) };
-    if name != update_name(target) {
-        return Err(Refusal::invalid(format!("invalid name: an update is imported as '{}'", update_name(target))));
+    if name != of_update(target) {
+        return Err(Refusal::invalid(format!("invalid name: an update is imported as '{}'", of_update(target))));
     }
     let image = tx.state.images.existing(target)?;
     check_image_owner(tx, target)?;
@@ -75,7 +63,7 @@ fn check_updatable(image: &Image) -> Result<(), Refusal> {
 pub(super) fn check_replacement(state: &State, target: &str, new: &DiskImage) -> Result<Image, Refusal> {
     let current = state.images.existing(target)?;
     check_updatable(&current)?;
-    if state.images.named(&update_name(target)).is_none_or(|update| update.id < current.id) {
+    if state.images.named(&of_update(target)).is_none_or(|update| update.id < current.id) {
         // The name has passed to another image, which may be another user's.
         return Err(Refusal::stale(format!("image '{target}' was deleted during its update")));
     }
@@ -86,7 +74,7 @@ pub(super) fn check_replacement(state: &State, target: &str, new: &DiskImage) ->
     if let Some(volume) = state.volumes.iter().find(|volume| volume.task() == Some(&copying)) {
         return Err(Refusal::busy(format!("volume '{}' is being created from it; update it afterwards", volume.name)));
     }
-    let name = replaced_name(&current);
+    let name = of_replaced_image(&current.name, &current.sha256);
     let is_this_version =
         |other: &Image| other.sha256 == current.sha256 && other.replaced_by.as_deref() == Some(target);
     if state.images.named(&name).is_some_and(|other| !is_this_version(other)) {
@@ -120,7 +108,7 @@ pub(super) fn replace(tx: &mut Transaction<'_>, mut current: Image, mut imported
         tx.state.images.store(tx.cx, Image { import: imported.import, updated_from, ..current }, EventKind::Set);
         return;
     }
-    let name = replaced_name(&current);
+    let name = of_replaced_image(&current.name, &current.sha256);
     // The image has had this version before, if the name exists.
     let earlier = tx.state.images.named(&name).map(|image| image.id);
     let replaced = Image {
@@ -142,36 +130,4 @@ pub(super) fn replace(tx: &mut Transaction<'_>, mut current: Image, mut imported
 
 fn digest(image: &Image) -> Option<&str> {
     image.container.as_deref().map(|ContainerInfo { digest, .. }| digest.as_str())
-}
-
-/// The versions of a deleted image become ordinary images, because its name can pass to another.
-pub(super) fn release_versions(tx: &mut Transaction<'_>, of: &str) {
-    for version in tx.state.images.replaced_versions(of) {
-        for vm in tx.state.vms.clone().iter().filter(|vm| vm.spec.image == version.name) {
-            tx.state.vms.annotate(tx.cx, Vm::clone(vm));
-        }
-        tx.state.images.store(tx.cx, Image { replaced_by: None, ..version }, EventKind::Set);
-    }
-}
-
-/// Deletes the replaced versions of an image that no VM, snapshot, job or volume needs.
-pub(crate) fn prune(tx: &mut Transaction<'_>, of: &str) -> Result<Reply, Refusal> {
-    check_image_owner(tx, of)?;
-    tx.state.images.existing(of)?;
-    let mut unneeded = BTreeSet::from_iter(tx.state.images.replaced_versions(of).into_iter().map(|image| image.name));
-    unneeded.retain(|name| !tx.state.vms.iter().any(|vm| vm.refers_to_image(name)));
-    for volume in tx.state.volumes.iter() {
-        if let Some(VolumeTask::Create(VolumeOrigin::Image(name))) = volume.task() {
-            unneeded.remove(name);
-        }
-    }
-    for job in tx.state.jobs.iter().filter(|job| !job.state.is_final()) {
-        if let Some(name) = job.spec.image.as_deref() {
-            unneeded.remove(name);
-        }
-    }
-    for name in &unneeded {
-        delete_image(tx, name)?;
-    }
-    Ok(if unneeded.is_empty() { Reply::Unchanged } else { Reply::Done })
 }

@@ -14,10 +14,12 @@ use crate::family::settle::settle_families;
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
 use crate::image::apply::{
-    check_image_owner, delete_image, image_removed_from_node, import_image, import_report, record_image_copy,
-    register_image, set_image_users, set_upload_size,
+    image_removed_from_node, import_image, import_report, record_image_copy, register_image, set_image_users,
+    set_upload_size,
 };
 use crate::image::catalogue;
+use crate::image::owner::check_image_owner;
+use crate::image::removal::{delete_image, prune};
 use crate::job::adapters::{adapter_verb, announce_adapters};
 use crate::job::apply::{append_job_input, create_job, job_report, job_verb, resume_drains, store_job_input};
 use crate::job::eviction::recall::{recall_job, recall_members};
@@ -358,7 +360,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::ImageSetUsers { name, users } => {
             check_image_owner(tx, name).and_then(|()| set_image_users(tx, name, users))
         }
-        Command::ImagePrune { name } => crate::image::update::prune(tx, name),
+        Command::ImagePrune { name } => prune(tx, name),
         Command::ImageSetSize { name, size_bytes } => set_upload_size(tx, name, *size_bytes),
         Command::ImageReport { name, attempt, report } => import_report(tx, name, *attempt, report),
         Command::ImageCopy { name, sha256, present, damaged } => {

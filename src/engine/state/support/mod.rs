@@ -1,6 +1,7 @@
 //! Helpers that all sub-states use.
 
 pub(crate) mod check;
+pub(crate) mod guest_path;
 pub(crate) mod index;
 pub(crate) mod keyword_enum;
 pub(crate) mod rare;

@@ -276,7 +276,7 @@ impl Vm {
     }
 
     /// How messages refer to it: `vm 42 (web)`.
-    pub(super) fn display_name(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         match &self.name {
             Some(name) => format!("vm {} ({name})", self.id),
             None => format!("vm {}", self.id),

@@ -4,7 +4,7 @@ use super::syntax::check_variable;
 use crate::ENTRY_FORMAT_MIN;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
 use crate::rules::RULES_CALLS;
-use crate::vm::spec::FilePlace;
+use crate::support::guest_path::FilePlace;
 use blixard_text::{Refusal, name};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct JobSecret {
     pub name: String,
     /// The value is in a file, and the variable has the file's path.
     pub as_file: bool,
-    /// In a container's VM, the file is there too.
+    /// Where that file is in a container's VM, if not among the other secrets.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub place: Option<FilePlace>,
 }

@@ -9,7 +9,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use file::{FilePlace, GuestFile};
+pub use crate::support::guest_path::FilePlace;
+pub use file::GuestFile;
 pub use lists::ListEdit;
 pub use service::{Mount, ServiceChanges, ServiceSpec};
 pub use serving::{ServingChanges, ServingSpec};

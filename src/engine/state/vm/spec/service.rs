@@ -1,10 +1,11 @@
 //! The attributes that say what a VM runs, with which variables and volumes, and after which other VMs.
 
-use super::file::{FilePlace, GuestFile, guest_path};
+use super::file::GuestFile;
 use crate::attr_table::spec_and_changes;
 use crate::job::spec::process::ProcessChanges;
 use crate::job::spec::secrets::check_distinct;
 use crate::job::spec::{JobSecret, ProcessSpec};
+use crate::support::guest_path::{FilePlace, guest_path};
 use crate::support::rare::shared_default;
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, guest_file, name};
