@@ -2,7 +2,7 @@
 
 use blixard_command::failure::Failure;
 use blixard_text::attrs::{self, quote};
-use blixard_text::guest_file;
+use blixard_text::{Attr, continuation, guest_file};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -24,27 +24,38 @@ pub(crate) fn in_words(words: &[String]) -> Result<Vec<String>, Failure> {
 
 /// Likewise for the VMs of a spec file, whose paths start in `dir`. The node reports a malformed line.
 pub(crate) fn in_spec(text: &[u8], dir: &Path) -> Result<Vec<u8>, Failure> {
-    let mut lines = Vec::new();
-    for line in text.split(|byte| *byte == b'\n') {
-        let source = attrs::utf8(line).ok().filter(|line| line.contains("file="));
-        let words = source.and_then(|line| attrs::parse_line(line.trim_end_matches('\r')).ok()).unwrap_or_default();
-        let names_file = |word: &attrs::Attr| is_local(&word.key, word.value.as_deref().unwrap_or("="));
-        if words.first().is_none_or(|kind| kind.key != "vm") || !words.iter().any(names_file) {
-            lines.push(line.to_vec());
+    let objects = attrs::utf8(text).ok().and_then(|text| continuation::parse(text).ok()).unwrap_or_default();
+    let mut lines = Vec::from_iter(text.split(|byte| *byte == b'\n').map(<[u8]>::to_vec));
+    for (index, object) in objects.iter().enumerate() {
+        let is_vm = object.attrs.first().is_some_and(|kind| kind.key == "vm");
+        if !is_vm || !object.attrs.iter().any(names_file) {
             continue;
         }
-        let mut printed = Vec::new();
-        for word in &words {
-            let key = format!("{}{}", if word.secret { "!" } else { "" }, quote(&word.key));
-            printed.push(match &word.value {
-                Some(value) if names_file(word) => format!("{key}={}", quote(&read(value, dir)?)),
-                Some(value) => format!("{key}={}", quote(value)),
-                None => key,
-            });
+        // The whole object goes on its first line. Its other lines become blank, so that later ones keep their numbers.
+        let end = objects.get(index + 1).map_or(lines.len(), |next| next.number - 1);
+        let mut printed = with_contents(&object.attrs, dir)?.into_bytes();
+        for line in lines.iter_mut().take(end).skip(object.number - 1) {
+            *line = std::mem::take(&mut printed);
         }
-        lines.push(printed.join(" ").into_bytes());
     }
     Ok(lines.join(&b'\n'))
+}
+
+fn with_contents(words: &[Attr], dir: &Path) -> Result<String, Failure> {
+    let mut printed = Vec::new();
+    for word in words {
+        let key = format!("{}{}", if word.secret { "!" } else { "" }, quote(&word.key));
+        printed.push(match &word.value {
+            Some(value) if names_file(word) => format!("{key}={}", quote(&read(value, dir)?)),
+            Some(value) => format!("{key}={}", quote(value)),
+            None => key,
+        });
+    }
+    Ok(printed.join(" "))
+}
+
+fn names_file(word: &Attr) -> bool {
+    word.value.as_deref().is_some_and(|value| is_local(&word.key, value))
 }
 
 /// A value with its contents has `=`, and an empty one clears the list.
@@ -89,8 +100,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("a b"), "hi").unwrap();
         let kept = "# vm file=x:/y\nvm name=a note='file=x:/y' file=/y:=text\r\nhook file=x:/y\n";
-        let text = format!("{kept}vm name=b file='./a b:/etc/c:ro' cmd='it''s' # comment\r\n");
-        let expected = format!("{kept}vm name=b file='/etc/c:base64=aGk=' cmd='it''s'\n");
+        let text = format!("{kept}vm name=b \\\nnote=x\n  file='./a b:/etc/c:ro' cmd='it''s' # comment\r\nvm name=c\n");
+        let expected = format!("{kept}vm name=b note=x file='/etc/c:base64=aGk=' cmd='it''s'\n\n\nvm name=c\n");
         assert_eq!(String::from_utf8(in_spec(text.as_bytes(), dir.path()).unwrap()).unwrap(), expected);
     }
 }

@@ -6,6 +6,7 @@ pub mod attrs;
 pub mod chunk_request;
 pub mod columns;
 pub mod comma_list;
+pub mod continuation;
 mod decimal;
 pub mod dial;
 pub mod duration;

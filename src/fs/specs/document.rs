@@ -29,7 +29,7 @@ impl Document {
     pub(super) fn parse(text: &[u8]) -> Result<Document, Refusal> {
         let text = attrs::utf8(text)?.trim_end();
         let (objects, last) = text.rsplit_once('\n').unwrap_or(("", text));
-        let lines = super::continuation::parse(objects)?;
+        let lines = blixard_text::continuation::parse(objects)?;
         let last = attrs::parse_line(last)?;
         let (verb, options) = last.split_first().ok_or_else(|| Refusal::invalid("invalid spec file: it is empty"))?;
         let prunes = Attributes::new(options, &["prune"], &verb.key)?.parsed("prune", yes_no::parse)? == Some(true);

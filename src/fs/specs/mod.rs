@@ -1,7 +1,6 @@
 //! `/export` and `/apply`: the cluster's objects as a spec file, with one line `KIND name=NAME attr=value...` each.
 
 mod compare;
-mod continuation;
 mod document;
 mod kinds;
 mod line;

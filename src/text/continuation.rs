@@ -1,10 +1,10 @@
-//! Joins the lines of one object: after a final backslash, and before an indented attribute, as in ndb(6).
+//! Joins the lines of a spec file: after a final backslash, and before an indented attribute, as in ndb(6).
 
-use blixard_text::Refusal;
-use blixard_text::attrs::{self, AttrLine};
+use crate::Refusal;
+use crate::attrs::{self, AttrLine};
 
 /// A joined line has the number of its first part.
-pub(super) fn parse(text: &str) -> Result<Vec<AttrLine>, Refusal> {
+pub fn parse(text: &str) -> Result<Vec<AttrLine>, Refusal> {
     let mut lines = Vec::<AttrLine>::new();
     let source = Vec::from_iter(text.lines());
     for line in attrs::parse_document(join_backslashes(text).as_bytes())? {
