@@ -4,7 +4,7 @@
 pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "General", "name image cpus memory disk"),
     ("vms", "Access", "ssh-key users tree owner"),
-    ("vms", "Container", "cmd argv entrypoint user workdir pid1 mount force"),
+    ("vms", "Container", "cmd argv entrypoint user workdir pid1 mount file force"),
     ("vms", "Environment", "env secret"),
     ("vms", "Network", "pool ip mac nic-bandwidth nic publish allow egress"),
     ("vms", "Web", "http public host idle reserve"),
@@ -36,7 +36,7 @@ const FORMATS: &[(&[&str], &str)] = &[
     (&["qcow2", "raw", "iso"], "firmware ssh-key tpm secure-boot boot-order"),
     (&["qcow2", "raw", "iso", "kernel"], "disk-bus"),
     (&["iso"], "ejected"),
-    (&["oci"], "cmd argv entrypoint user workdir pid1 mount force"),
+    (&["oci"], "cmd argv entrypoint user workdir pid1 mount file force"),
 ];
 
 /// None if the attribute fits every image.

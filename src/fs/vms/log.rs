@@ -7,7 +7,7 @@ use blixard_text::time::rfc3339;
 use blixard_text::{Refusal, escaped};
 
 /// A guest that prints only newlines would otherwise make the file 26 times as large as its log.
-const TIMED_LINES_MAX: usize = 1 << 16;
+const TIMED_LINES_MAX: usize = 1 << 18;
 const LAST_LINES_MAX: usize = 10;
 const LAST_LINE_BYTES_MAX: usize = 1_000;
 /// The guest writes these before and after the output of an entry point.

@@ -104,7 +104,7 @@ async fn consoles_and_messages_are_for_the_owner() {
     let live = [ANN, BOB, VIC, NONE].map(|uid| open(&cluster, uid, "events"));
     fail_job(&cluster).await;
     let owners = "/jobs/1/events /jobs/1/json /jobs/1/result /jobs/1/spec /jobs/1/status /jobs/json /vms/1/log \
-                  /vms/1/json /vms/1/status";
+                  /vms/1/json /vms/1/status /vms/1/timed-log";
     for (uid, events) in [ANN, BOB, VIC, NONE].into_iter().zip(live) {
         let files = readable(&cluster, uid).await;
         let found: BTreeSet<&str> =
