@@ -18,7 +18,7 @@ wireguard
 $ guest nas 'head -c 300000 /dev/urandom >/tmp/data; chmod 777 /export'
 $ through() { guest nas "mount $2 /mnt; cp /tmp/data /mnt/$1; umount -i /mnt; cmp /tmp/data /export/$1"; }
 $ echo 'NFS_CORE_PARAM { MNT_Port = 2050; } NFSV4 { Graceless = true; } EXPORT { Export_Id = 1; Path = /export; Pseudo = /export; Protocols = 3, 4; Access_Type = RW; Squash = none; FSAL { Name = VFS; } }' | blixard cp - nas:/tmp/nfs.conf
-$ guest nas 'mkdir -p /run/ganesha; ln -sf /proc/mounts /etc/mtab; { rpcbind; ganesha.nfsd -f /tmp/nfs.conf -L /tmp/nfs.log; } >/dev/null 2>&1'; eventually guest nas 'grep "SERVER INITIALIZED" /tmp/nfs.log'
+$ guest nas 'mkdir -p /run/ganesha; { rpcbind; ganesha.nfsd -f /tmp/nfs.conf -L /tmp/nfs.log; } >/dev/null 2>&1'; eventually guest nas 'grep "SERVER INITIALIZED" /tmp/nfs.log'
 $ for options in 3,port=2049,mountport=2050,nolock 4.2; do through nfs$options "-i -t nfs -o addr=127.0.0.1,proto=tcp,vers=$options 127.0.0.1:/export"; done; loaded
 nfsv3 nfsv4 wireguard
 

@@ -16,7 +16,7 @@ mod watch;
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -81,8 +81,9 @@ pub(super) fn run_if_requested() -> Option<ExitCode> {
     Some(ran.unwrap_or_else(|error| fail(EXIT_SETUP_FAILED, &error.to_string())))
 }
 
-/// Adds the devices and cgroup2, which would cost init a process each. Fails if that has been done.
+/// Adds /etc/mtab, the devices and cgroup2, which would cost init a process each. Fails if that has been done.
 pub(super) fn add_kernel_interfaces() -> io::Result<()> {
+    let _exists_or_disk_is_full = symlink("/proc/mounts", "/etc/mtab");
     fs::create_dir_all("/dev/net")?;
     for (path, minor) in MISC_DEVICES {
         if !Path::new(path).exists() {

@@ -68,7 +68,7 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     };
     let growing = async {
         loop {
-            devices.next().await;
+            devices.next_of_disk().await;
             volumes::grow_all(&settings.mounts);
         }
     };

@@ -22,7 +22,7 @@ impl NewFiles {
     }
 
     pub(super) async fn next(&self) {
-        discard_event(&self.0).await;
+        next_event(&self.0, |_| true).await;
     }
 }
 
@@ -36,16 +36,19 @@ impl DeviceEvents {
         Receiver::from_owned_fd_unchecked(socket).map(DeviceEvents)
     }
 
-    pub(super) async fn next(&self) {
-        discard_event(&self.0).await;
+    pub(super) async fn next_of_disk(&self) {
+        next_event(&self.0, |event| event.split(|byte| *byte == 0).any(|field| field == b"SUBSYSTEM=block")).await;
     }
 }
 
-async fn discard_event(events: &Receiver) {
+async fn next_event(events: &Receiver, is_wanted: fn(&[u8]) -> bool) {
+    let mut buffer = [0; 4096];
     while events.readable().await.is_ok() {
-        // The only other error is an overflow, which also means that something has happened.
-        if !events.try_read(&mut [0; 4096]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            return;
+        match events.try_read(&mut buffer) {
+            Ok(length) if !is_wanted(buffer.get(..length).unwrap_or_default()) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            // The only other error is an overflow, in which a wanted event may have been lost.
+            Ok(_) | Err(_) => return,
         }
     }
 }
