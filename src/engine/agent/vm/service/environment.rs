@@ -36,8 +36,13 @@ impl Environment {
         let wanted = vm.usable_secrets();
         let secrets = open_secrets(shared.options.key_store.as_deref(), &vm.owner, &wanted).await?;
         for (secret, wanted) in secrets.into_iter().zip(&wanted) {
+            if let Some(place) = &wanted.place {
+                // A copy in the directory of secrets, which any user can read, would defeat its mode.
+                environment.placed_files.push(placed(place, &secret.value));
+                environment.variables.push((secret.variable, place.path.clone()));
+                continue;
+            }
             environment.variables.push(secret.env_entry(SECRETS_DIR));
-            environment.placed_files.extend(wanted.place.as_ref().map(|place| placed(place, &secret.value)));
             if secret.as_file {
                 environment.files.push((secret.variable, secret.value.to_vec()));
             }
