@@ -86,6 +86,9 @@ pub(super) struct Manifest {
     /// `set image=` has chosen that image, so the disk may have yet to switch to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) image_changed: bool,
+    /// The hash of the image that last ran on the data, if the disk has yet to switch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) booted_image_sha256: Option<String>,
     /// Above the [rank](Manifest::rank) of every backup that was in its directory before it, whatever the clocks said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) order: Option<u64>,

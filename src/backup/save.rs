@@ -10,6 +10,7 @@ use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::progress::with_spinner;
 use blixard_command::text::parse_vm;
+use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_text::kv::KeyValues;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -137,6 +138,12 @@ async fn save_disks(
     .await?;
     if vms::snapshot_state(&vm, &snapshot) != Some(view::SnapshotState::Ready) {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
+    }
+    if let Some(name) = vm.snapshot(&snapshot).and_then(|snapshot| snapshot.image.as_ref()) {
+        // It only serves a warning, and the user may not be allowed to see the image.
+        let image: view::Image = client.view(&format!("images/{name}")).await.unwrap_or_default();
+        let is_other = manifest.image_changed && image.sha256 != manifest.image_sha256;
+        manifest.booted_image_sha256 = image.sha256.filter(|_| is_other && name != RESTORED_CONTAINER);
     }
     manifest.version = subject.version.filter(|_| plan.is_some_and(|plan| plan.name.is_some()));
     manifest.efivars = store.add_unless_empty(&read(client, &format!("vms/{id}/efivars")).await?)?;

@@ -65,7 +65,7 @@ pub(super) async fn restore_vm(
     }
     source.report(keeps_disk);
     if source.manifest.container && !keeps_disk {
-        note_other_image(&client.vm(&id).view().await?, &source.manifest);
+        note_other_image(client, &client.vm(&id).view().await?, &source.manifest).await?;
     }
     Ok(id)
 }
@@ -88,16 +88,27 @@ fn note_taken_names(vm: &view::Vm, manifest: &Manifest) {
     }
 }
 
-fn note_other_image(vm: &view::Vm, manifest: &Manifest) {
+/// Another version of a service may convert the data at its first start, or fail on it.
+async fn note_other_image(client: &Cluster, vm: &view::Vm, manifest: &Manifest) -> Result<(), Failure> {
     let image = vm.spec.image();
-    if vm.image_sha256 == manifest.image_sha256 || image == stand_in::name(true) {
-        return;
+    let saved = manifest.booted_image_sha256.as_ref().or(manifest.image_sha256.as_ref());
+    if vm.image_sha256.as_ref() == saved || image == stand_in::name(true) {
+        return Ok(());
     }
-    if vm.first_image.is_some() {
-        note(format!("the backup is of another image; the VM switches to '{image}' unless you set image= first"));
-    } else {
+    if vm.first_image.is_none() {
         note(format!("the VM runs the image that is in the backup, although it has image={image}"));
+        return Ok(());
     }
+    let images: Vec<view::Image> = client.list("images").await?;
+    let remedy = match images.iter().find(|image| image.sha256.as_ref() == saved) {
+        Some(version) => format!("first run 'blixard set {} image={}'", vm.label(), version.name),
+        None => "import that image again and set image=, or restore the backup under another --name".to_owned(),
+    };
+    note(format!(
+        "warning: the backup's data is of another image, and the VM switches to '{image}' at its next start; to \
+         avoid that, {remedy}"
+    ));
+    Ok(())
 }
 
 /// What a restore has created, and must remove if it fails.
@@ -161,7 +172,11 @@ impl Restore<'_> {
             )));
         }
         self.verify()?;
-        if self.client.vm(id).view().await?.state == view::VmState::Asleep {
+        let vm = self.client.vm(id).view().await?;
+        if !operation.keeps_disk && !vm.disk_missing && !vm.snapshots.is_empty() {
+            note(format!("warning: the snapshots of VM {id} are set aside with its old disk"));
+        }
+        if vm.state == view::VmState::Asleep {
             note(format!("warning: VM {id} is asleep; after the restore it stays stopped until you start it"));
         }
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;

@@ -1,7 +1,7 @@
 # Files: exact bytes, over the image's own and on a volume, with a secret among them.
 $ mkdir $SCRATCH/stack; head -c 20000 /dev/urandom >$SCRATCH/stack/blob; printf '#!/bin/sh\nmkfifo -m 666 /dev/shm/say; while :; do cat /dev/shm/say; done\n' | install /dev/stdin $SCRATCH/stack/run
 $ blixard volume create data size=16M; up one db user=1000 entrypoint=/run.sh mount=data:/data --file $SCRATCH/stack/run:/run.sh --file $SCRATCH/stack/blob:/data/seed:ro 'file=/new/motd:=hello' secret=WORD:word:/etc/key:600 disk=200M
-$ guest db 'cat /data/seed' | cmp - $SCRATCH/stack/blob; guest db 'cat /new/motd /etc/key; echo; stat -c "%a %u" /etc/key /run.sh; echo x >/new/motd'
+$ guest db 'cat /data/seed' | cmp - $SCRATCH/stack/blob; guest db 'cat /new/motd $WORD; echo; test -e /run/secrets/WORD && echo copied; stat -c "%a %u" /etc/key /run.sh; echo x >/new/motd'
 hellosesame-4711
 600 1000
 755 1000
@@ -28,6 +28,9 @@ $ blixard logs db -t -n 1 >$SCRATCH/last; blixard migrate db >/dev/null; blixard
 # Its clock is kept right.
 $ guest db 'date -s 2020-01-01 >/dev/null'; eventually guest db "test \$(date +%s) -ge $EPOCHSECONDS"
 
+# After a start with a full disk, files can still be deleted.
+$ guest db 'cat /dev/zero >/fill; sync; cat /dev/zero >>/fill; true' 2>/dev/null; again db; guest db 'rm /fill && echo x >/x'
+
 # An update leaves the VM, its snapshot with memory, its backup and its spec file as they were.
 $ echo "vm name=db image=one memory=160M user=1000 entrypoint=/run.sh mount=data:/data file=run:/run.sh secret=WORD:word:/etc/key:600" >$SCRATCH/stack/spec; blixard diff $SCRATCH/stack/spec
 $ blixard snapshot create db warm --memory >/dev/null; blixard backup db $SCRATCH/backups >/dev/null; blixard suspend db >/dev/null
@@ -44,7 +47,9 @@ one
 $ blixard resume db >/dev/null; guest db 'cat /version'; fails grep next-start vms/db/status; blixard fork db/warm name=copy expire-volumes=yes >/dev/null; guest copy 'cat /version'; blixard delete --force copy
 1
 1
-$ blixard set db image=one 2>/dev/null; again db; guest db 'cat /version'; fails grep newer-image vms/db/status
+$ blixard set db image=one 2>/dev/null; blixard backup db $SCRATCH/pending >/dev/null; blixard restore-vm $SCRATCH/pending --trial 2>&1 | grep -c "another image.*image=$old'"; blixard delete --volumes db-trial
+1
+$ again db; guest db 'cat /version'; fails grep newer-image vms/db/status
 3
 
 # A trial has the saved version and files, reaches nothing, and takes its volumes along when it expires.

@@ -15,7 +15,7 @@ $ check() { up && sql 'select step from log order by id' | cmp - $SCRATCH/rows &
 $ step() { up && sql "insert into log (step) values ('$1')" && redis rpush log $1 >/dev/null && echo $1 >>$SCRATCH/rows && check; }
 
 # Existing data comes in.
-$ up; seq 2000 >$SCRATCH/rows; sql 'create table log (id serial, step text)'
+$ PATIENCE=900 eventually grep -q "listening on IPv4" vms/db/log; up; seq 2000 >$SCRATCH/rows; sql 'create table log (id serial, step text)'
 $ blixard exec -u postgres db -- psql -qc 'copy log (step) from stdin' <$SCRATCH/rows; blixard exec cache -- xargs redis-cli rpush log <$SCRATCH/rows; step imported
 2000
 
@@ -48,7 +48,7 @@ file system full: /data is ...% full
 file system freed
 
 # The VMs are lost, restored beside their old volumes, and get their spec file again.
-$ for vm in db cache; do blixard backup $vm $SCRATCH/backups >/dev/null; done; blixard delete --force db cache
+$ for vm in db cache; do blixard backup $vm $SCRATCH/backups >/dev/null; done; blixard delete --force db cache 2>/dev/null
 $ for vm in db cache; do blixard restore-vm $SCRATCH/backups --backup $vm >/dev/null 2>&1; done; blixard start db cache --ready >/dev/null; step restored
 $ blixard apply $stack/spec | grep -c '^# warning: .*mount='; again; step applied; guest db 'echo ${RELEASE-old}'; guest cache 'echo $RELEASE'
 3

@@ -11,6 +11,7 @@ use std::time::Duration;
 use blixard_engine_adapters::AdapterError;
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
+use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::vm::ServiceStatus;
 use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
@@ -169,7 +170,8 @@ fn known_volumes(state: &State, vm: &Vm, dirs: &[String]) -> Option<Vec<String>>
 fn wanted_system(state: &State, vm: &Vm) -> Option<String> {
     match vm.system_image(vm.effective_spec()) {
         Some(name) => Some(state.images.named(name)?.sha256.clone()),
-        None => vm.first_image.is_some().then(|| RESTORED_SYSTEM.to_owned()),
+        // Only a VM that began with the stand-in has a system to return to. Any other keeps the one on its disk.
+        None => (vm.first_image.as_deref() == Some(RESTORED_CONTAINER)).then(|| RESTORED_SYSTEM.to_owned()),
     }
 }
 
