@@ -122,8 +122,16 @@ impl Names {
     }
 
     pub(super) fn check_may_empty(&self, caller: &Caller, id: FileId) -> Result<(), Errno> {
+        let attributes = self.files.inode(id)?.attributes.clone();
+        // Hard links can join any two shares, and a new one is not announced. A caller outside this pid namespace has
+        // no entry in /proc.
+        if attributes.size > 0
+            && let Some(guard) = &self.self_copy
+            && guard.is_link_open_elsewhere(caller.pid(), attributes.inode).unwrap_or(false)
+        {
+            return Err(Errno::EBUSY);
+        }
         let Some((guard, paths)) = self.guarded_paths(id) else { return Ok(()) };
-        // A caller outside this pid namespace has no entry in /proc.
         if paths.iter().any(|path| guard.is_open_elsewhere(caller.pid(), path).unwrap_or(false)) {
             return Err(Errno::EBUSY);
         }

@@ -21,8 +21,9 @@ use rustix::fs::{Dir, Mode, OFlags, openat, readlinkat};
 use super::mount_point::FS_TYPE;
 use super::stat_log::{self, Stat, StatLog};
 
-/// The position of `starttime` in /proc/PID/stat, counted from the field after the program's name.
-const START_TIME_FIELD: usize = 19;
+/// Positions in /proc/PID/stat, counted from the field after the program's name.
+const PROCESS_GROUP_FIELD: usize = 2;
+const START_STACK_FIELD: usize = 25;
 
 pub(super) struct SelfCopyGuard {
     proc: Arc<File>,
@@ -83,7 +84,27 @@ impl SelfCopyGuard {
         Ok(self.second_paths(file).iter().any(|(_, path)| open_files.contains(path)))
     }
 
-    /// True if the thread's process has asked another share for this file's attributes. A program may remove the
+    /// True if the thread has any hard link to the file with this `st_ino` open through another share.
+    pub(super) fn is_link_open_elsewhere(&self, thread: u32, inode: u64) -> io::Result<bool> {
+        let mut others = shares(&self.proc)?;
+        others.retain(|other| other.device != self.own.device);
+        if others.is_empty() {
+            return Ok(false);
+        }
+        let descriptors = open(&self.proc, &format!("{thread}/fd"))?;
+        for entry in Dir::read_from(&descriptors)?.flatten() {
+            let descriptor = entry.file_name().to_string_lossy();
+            let info = read_text(&self.proc, &format!("{thread}/fdinfo/{descriptor}")).unwrap_or_default();
+            let number = info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse::<u64>().ok());
+            let path = read_link(&descriptors, entry.file_name()).unwrap_or_default();
+            if number == Some(inode) && others.iter().any(|other| path.starts_with(&other.point)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// True if the thread's program has asked another share for this file's attributes. A program may remove the
     /// destination before it opens the source, but not before it has compared the two.
     pub(super) fn was_examined_elsewhere(&self, thread: u32, file: &Path) -> io::Result<bool> {
         let stat = self.stat_by(thread, file)?;
@@ -94,11 +115,13 @@ impl SelfCopyGuard {
         // Node.js and Go make the calls of one copy on several threads.
         let status = read_text(&self.proc, &format!("{thread}/status"))?;
         let process = status.lines().find_map(|line| line.strip_prefix("Tgid:")).unwrap_or_default().trim();
-        // A later process may get the same number.
         let figures = read_text(&self.proc, &format!("{process}/stat"))?;
-        let after_name = figures.rsplit(") ").next().unwrap_or_default();
-        let started = after_name.split(' ').nth(START_TIME_FIELD).unwrap_or_default();
-        Ok(Stat::new(process, started, &origin(&self.own).join(file)))
+        let (number_and_name, after_name) = figures.rsplit_once(") ").unwrap_or_default();
+        let name = number_and_name.split_once('(').unwrap_or_default().1;
+        let field = |index| after_name.split(' ').nth(index).unwrap_or_default();
+        // rsync compares in one process and removes in another. A fork keeps the stack's address, and an exec does not.
+        let program = [name, field(PROCESS_GROUP_FIELD), field(START_STACK_FIELD)];
+        Ok(Stat::new(&program, &origin(&self.own).join(file)))
     }
 
     fn open_files(&self, thread: u32) -> io::Result<Vec<PathBuf>> {

@@ -1,4 +1,4 @@
-//! A record of which process has called stat(2) on which file of a share, for [`super::self_copy`].
+//! A record of which program has called stat(2) on which file of a share, for [`super::self_copy`].
 //!
 //! Each share is a process of its own, so the others query the record through a Unix socket.
 
@@ -18,14 +18,14 @@ const STATS_MAX: usize = 200_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The hash of a process and a file. All shares of a guest run the same program, so they hash alike.
+/// The hash of a running program and a file. All shares of a guest run the same program, so they hash alike.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Stat([u8; 8]);
 
 impl Stat {
-    pub(super) fn new(process: &str, started: &str, file: &Path) -> Stat {
+    pub(super) fn new(program: &[&str], file: &Path) -> Stat {
         let mut hasher = DefaultHasher::new();
-        (process, started, file).hash(&mut hasher);
+        (program, file).hash(&mut hasher);
         Stat(hasher.finish().to_ne_bytes())
     }
 }

@@ -68,6 +68,8 @@ same or (os.unlink(\"b/d/f\"), shutil.copy(\"a/d/f\", \"b/d/f\"))'";
         remove_first,
         "ln -sf $PWD/a/d/f b/d/f",
         "busybox sh -c 'mv a/d/f b/d; :'",
+        "rsync -a --remove-source-files a/d/ b/d/",
+        "ln a/d/f a/hard; cp a/hard b/d/f; rm a/hard",
         "cp a/d/f b/d",
         "cp -rf b/d a",
         "cp -r --remove-destination a/d/. b/d",
