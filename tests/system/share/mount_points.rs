@@ -69,7 +69,7 @@ same or (os.unlink(\"b/d/f\"), shutil.copy(\"a/d/f\", \"b/d/f\"))'";
         "ln -sf $PWD/a/d/f b/d/f",
         "busybox sh -c 'mv a/d/f b/d; :'",
         "rsync -a --remove-source-files a/d/ b/d/",
-        "ln a/d/f a/hard; cp a/hard b/d/f; rm a/hard",
+        "ln a/d/f a/hard; cp a/hard b/d/f",
         "cp a/d/f b/d",
         "cp -rf b/d a",
         "cp -r --remove-destination a/d/. b/d",
@@ -83,7 +83,7 @@ same or (os.unlink(\"b/d/f\"), shutil.copy(\"a/d/f\", \"b/d/f\"))'";
     assert_eq!(shell(top, "echo old | tee b/g >b/h; cp a/d/f b/g; mv a/d/f b/h; cat host/g host/h"), "kept kept");
     let edit = "python3 -c 'text = open(\"a/g\").read(); open(\"b/g\", \"w\").write(text.upper())'; cat host/g";
     assert_eq!(shell(top, edit), "KEPT");
-    assert_eq!(shell(top, "rm -rf b/g b/h a/g; ls host"), "current d");
+    assert_eq!(shell(top, "rm -rf b/g b/h a/g a/hard; ls host"), "current d");
 }
 
 #[test]

@@ -29,7 +29,7 @@ $ blixard logs db -t -n 1 >$SCRATCH/last; blixard migrate db >/dev/null; blixard
 $ guest db 'date -s 2020-01-01 >/dev/null'; eventually guest db "test \$(date +%s) -ge $EPOCHSECONDS"
 
 # After a start with a full disk, files can still be deleted.
-$ guest db 'cat /dev/zero >/fill; sync; cat /dev/zero >>/fill; true' 2>/dev/null; again db; guest db 'rm /fill && echo x >/x'
+$ guest db 'for pass in 1 2; do cat /dev/zero >>/fill || sync; done' 2>/dev/null; again db; guest db 'rm /fill && echo x >/x'
 
 # An update leaves the VM, its snapshot with memory, its backup and its spec file as they were.
 $ echo "vm name=db image=one memory=160M user=1000 entrypoint=/run.sh mount=data:/data file=run:/run.sh secret=WORD:word:/etc/key:600" >$SCRATCH/stack/spec; blixard diff $SCRATCH/stack/spec
