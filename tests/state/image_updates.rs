@@ -76,7 +76,8 @@ proptest! {
                 (Step::Create, _) | (_, None) => {
                     let vm = cluster.running_vm(with("image=a disk=8M memory=32M"));
                     boot(&mut cluster, vm);
-                    model.push((vm, Versions { first: current, running: current, next: current, of_snapshots: vec![] }));
+                    let versions = Versions { first: current, running: current, next: current, of_snapshots: vec![] };
+                    model.push((vm, versions));
                 }
                 (Step::Snapshot, Some((vm, versions))) => {
                     take_all(&mut cluster, *vm, &[&format!("s{}", versions.of_snapshots.len())]);
