@@ -9,6 +9,11 @@ clean_up() {
     blixard kill dev >/dev/null 2>&1 || true
     kill "${children[@]}" 2>/dev/null || true
     wait
+    # A gateway would wait a minute for the next daemon. Its socket's name starts with its pid.
+    for socket in "$work"/data/gateways/*-*; do
+        socket=${socket##*/}
+        kill "${socket%-*}" 2>/dev/null || true
+    done
     rm -rf --one-file-system "$work"
 }
 trap clean_up EXIT

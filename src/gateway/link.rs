@@ -1,8 +1,10 @@
 //! Calls between the daemon and the gateway, in both directions.
 //!
 //! A call is a socket pair of its own, of which the caller passes one end over the link. Calls therefore need no tags,
-//! none holds up another, and one that is dropped is cancelled.
+//! none holds up another, and one that is dropped is cancelled. Messages are MessagePack with named fields, because the
+//! two sides may be of different releases.
 
+use blixard_util::msgpack;
 use rustix::cmsg_space;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
@@ -10,9 +12,11 @@ use rustix::net::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{self, IoSlice, IoSliceMut};
+use socket2::{Domain, SockAddr, Socket, Type};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -37,6 +41,20 @@ impl Link {
 
     pub fn new(socket: OwnedFd) -> io::Result<Link> {
         UnixStream::from_std(socket.into()).map(Link)
+    }
+
+    /// Creates the socket on which a gateway waits for the next daemon.
+    pub fn listen(path: &Path) -> io::Result<OwnedFd> {
+        let socket = Socket::new(Domain::UNIX, Type::SEQPACKET.nonblocking(), None)?;
+        socket.bind(&SockAddr::unix(path)?)?;
+        socket.listen(1)?;
+        Ok(socket.into())
+    }
+
+    pub fn connect(path: &Path) -> io::Result<Link> {
+        let socket = Socket::new(Domain::UNIX, Type::SEQPACKET.nonblocking(), None)?;
+        socket.connect(&SockAddr::unix(path)?)?;
+        Link::new(socket.into())
     }
 
     /// Fails also if the other side answers with an error.
@@ -86,17 +104,24 @@ impl Call {
         self.receive::<Result<T, String>>().await?.map_err(io::Error::other)
     }
 
-    /// Whether the other side has hung up. Only for a call in which it has no more to say.
-    pub fn has_ended(&self) -> bool {
-        !self.0.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    /// Sends descriptors after a reply.
+    pub async fn pass(&self, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+        timeout(CALL_TIMEOUT, self.0.async_io(Interest::WRITABLE, || send_descriptors(&self.0, descriptors))).await?
     }
 
+    /// Receives the descriptors of [`Call::pass`].
+    pub async fn take(&self) -> io::Result<Vec<OwnedFd>> {
+        timeout(CALL_TIMEOUT, self.0.async_io(Interest::READABLE, || receive_descriptors(&self.0))).await?
+    }
+
+    /// Resolves when the other side hangs up. Only for a call in which it has no more to say.
     pub async fn ended(&self) {
-        while self.0.readable().await.is_ok() && !self.has_ended() {}
+        let is_silent = || self.0.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        while self.0.readable().await.is_ok() && is_silent() {}
     }
 
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let body = postcard::to_stdvec(message).map_err(io::Error::other)?;
+        let body = encode(message)?;
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
         self.0.write_all(&[&length.to_be_bytes()[..], &body].concat()).await
     }
@@ -108,8 +133,20 @@ impl Call {
         }
         let mut body = vec![0; length as usize];
         self.0.read_exact(&mut body).await?;
-        postcard::from_bytes(&body).map_err(io::Error::other)
+        Ok(msgpack::take_from_bytes(&body).map_err(io::Error::other)?.0)
     }
+}
+
+/// True if a call has failed because the other side is gone, and not because that has refused it.
+pub(crate) fn is_cut(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
+}
+
+fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut serializer = rmp_serde::Serializer::new(&mut bytes).with_struct_map().with_human_readable();
+    message.serialize(&mut serializer).map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 fn send_descriptors(link: &UnixStream, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
@@ -125,7 +162,7 @@ fn receive_descriptors(link: &UnixStream) -> io::Result<Vec<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     if recvmsg(link, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
-        return Err(io::Error::other("its process has ended"));
+        return Err(io::Error::new(ErrorKind::UnexpectedEof, "its process has ended"));
     }
     match control.drain().next() {
         Some(RecvAncillaryMessage::ScmRights(descriptors)) => Ok(descriptors.collect()),

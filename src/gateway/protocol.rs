@@ -1,4 +1,7 @@
-//! The requests between the daemon and its gateway. Both are the same executable, so there are no versions.
+//! The requests between the daemon and its gateways.
+//!
+//! After an upgrade, the daemon also serves the gateway of the release before. So names of variants and fields stay,
+//! and a new field needs `#[serde(default)]`. If an older gateway must not ignore a change, raise [`VERSION`].
 
 use crate::egress::policy::Policy;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -7,6 +10,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use std::io;
+
+/// A daemon gives no orders to a gateway with another number, which then ends as if it had no daemon.
+pub const VERSION: u32 = 1;
 
 /// From the daemon. A guest is `vms/ID` or `jobs/ID`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,8 +23,18 @@ pub enum Order {
     Collect { guest: String },
     /// Ends all its connections.
     Dismiss { guest: String },
-    /// Serves the names of VMs. It comes with a link for the questions about those, and one or two listeners.
+    /// Comes with a link for the questions about the names of VMs. Plain HTTP is redirected to the port.
+    Attach { https_port: u16 },
+    /// Comes with a listener for the names of VMs.
     Listen,
+    /// The answer has the recent `Record`s of requests to this VM.
+    Requests { vm: u64 },
+    /// The answer has the `Counts` of requests since the last such order.
+    Count,
+    /// Comes with the socket to which the next daemon connects. Without it, the gateway ends with its daemon.
+    AwaitAdoption,
+    /// The first order of such a daemon. The answer is [`VERSION`], and the listeners are passed after it.
+    Surrender,
 }
 
 /// From the gateway. The daemon checks each against the current state.

@@ -4,14 +4,14 @@ use crate::socket::{BUFFER_BYTES, Stream, relay};
 use blixard_text::host;
 use blixard_util::task::{TaskKind, TaskSet};
 use bytes::Bytes;
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, StatusCode, client, server};
+use hyper::{Method, StatusCode, Version, client, server};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -62,11 +62,22 @@ pub(crate) struct Session {
     budget: Arc<Semaphore>,
     /// The client's and the server's side.
     websocket: Mutex<Option<(OnUpgrade, OnUpgrade)>>,
+    is_closing: watch::Sender<bool>,
 }
 
 impl Session {
     pub(crate) fn new(budget: Arc<Semaphore>) -> Arc<Session> {
-        Arc::new(Session { tasks: Mutex::new(TaskSet::new(&TASK)), budget, websocket: Mutex::default() })
+        let tasks = Mutex::new(TaskSet::new(&TASK));
+        Arc::new(Session { tasks, budget, websocket: Mutex::default(), is_closing: watch::Sender::default() })
+    }
+
+    /// Tells the client to use another connection for further requests. Those that it has sent are served.
+    pub(crate) fn close_gracefully(&self) {
+        self.is_closing.send_replace(true);
+    }
+
+    async fn closing(&self) {
+        let _never_closed = self.is_closing.subscribe().wait_for(|is_closing| *is_closing).await.is_ok();
     }
 
     pub(crate) fn scope(self: &Arc<Session>) -> Scope {
@@ -80,8 +91,12 @@ impl Session {
         dialect: Dialect,
         handle: impl Fn(Request) -> F + Send,
     ) -> io::Result<()> {
-        let service =
-            hyper::service::service_fn(move |request: hyper::Request<Incoming>| handle(request.map(BodyExt::boxed)));
+        let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
+            // Closing an idle connection of HTTP/1 could cross a request, so its next response ends it.
+            let is_last = *self.is_closing.borrow() && request.version() != Version::HTTP_2;
+            handle(request.map(BodyExt::boxed))
+                .map_ok(move |response| if is_last { as_last(response) } else { response })
+        });
         if let Dialect::Http2 { window_bytes } = dialect {
             let streams = Streams { scope: self.scope(), begun: watch::Sender::default() };
             let connection = server::conn::http2::Builder::new(streams.clone())
@@ -97,6 +112,7 @@ impl Session {
                 tokio::select! {
                     ended = connection.as_mut() => return ended.map_err(io::Error::other),
                     () = streams.idle_for(limit) => connection.as_mut().graceful_shutdown(),
+                    () = self.closing(), if limit == HEAD_TIMEOUT => connection.as_mut().graceful_shutdown(),
                 }
             }
             return Err(io::ErrorKind::TimedOut.into());
@@ -113,6 +129,13 @@ impl Session {
         let (client, server) = futures::future::try_join(client, server).await.map_err(io::Error::other)?;
         relay(TokioIo::new(client), TokioIo::new(server)).await
     }
+}
+
+fn as_last(mut response: Response) -> Response {
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Runs hyper's tasks in a session. A task beyond the budget is dropped, which fails its request.

@@ -226,7 +226,7 @@ impl NodeRuntime<'_> {
         let identity = peer_service.identity.clone();
         let relay = Arc::new(Relay::new(engine.clone(), NodeId(self.member.node), agent.clone(), identity));
         peer_service.serve_guests(relay.clone());
-        super::ingress::start(config, supervisor, relay, &server, certificates, https)?;
+        super::ingress::start(config, supervisor, relay, &server, certificates, https).await?;
         let fuse_options =
             blixard_fs_fuse::FuseOptions { all_users: true, write_bytes_max: blixard_fs_fuse::WRITE_BYTES_MAX };
         let local = Arc::new(blixard_fs_fuse::LocalTree(tree));

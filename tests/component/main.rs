@@ -5,6 +5,7 @@
 mod agent;
 mod archive;
 mod engine;
+mod gateway;
 mod history;
 mod log;
 mod ninep;

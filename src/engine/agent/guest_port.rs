@@ -12,33 +12,40 @@ use futures::{FutureExt, sink, stream};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::io::{CopyToBytes, SinkWriter, StreamReader};
 
 /// After this long, a firewall in the guest may be dropping the packets.
 const NETWORK_HEAD_START: Duration = Duration::from_secs(2);
 
+pub enum GuestConnection {
+    /// Another process can take it over.
+    Direct(TcpStream),
+    Dialed(Channel),
+}
+
 impl Agent {
     /// The VM must run on this node. The caller sets the deadline, and flushes what it writes.
-    pub async fn connect(&self, vm: &Vm, port: u16) -> io::Result<Channel> {
+    pub async fn connect(&self, vm: &Vm, port: u16) -> io::Result<GuestConnection> {
         let mut direct = self.connect_directly(vm, port).boxed();
         let dialed = self.dial(vm, port).boxed();
         match timeout(NETWORK_HEAD_START, &mut direct).await {
-            Ok(Ok(channel)) => Ok(channel),
+            Ok(Ok(connection)) => Ok(connection),
             Ok(Err(_)) => dialed.await,
             Err(_slow) => Ok(select_ok([direct, dialed]).await?.0),
         }
     }
 
-    async fn connect_directly(&self, vm: &Vm, port: u16) -> io::Result<Channel> {
+    async fn connect_directly(&self, vm: &Vm, port: u16) -> io::Result<GuestConnection> {
         let route =
             GuestRoute::of(&self.0.host.services, false, &self.0.engine.state(), vm).map_err(io::Error::other)?;
         let stream = route.connect(port).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
         stream.set_nodelay(true)?;
-        Ok(Box::new(stream))
+        Ok(GuestConnection::Direct(stream))
     }
 
-    async fn dial(&self, vm: &Vm, port: u16) -> io::Result<Channel> {
+    async fn dial(&self, vm: &Vm, port: u16) -> io::Result<GuestConnection> {
         if !vm.run.guest_ready {
             return Err(io::ErrorKind::NotConnected.into());
         }
@@ -59,6 +66,7 @@ impl Agent {
             command.write_stdin(offset, &data).await.map_err(io::Error::other)?;
             io::Result::Ok((command, offset + data.len() as u64))
         });
-        Ok(Box::new(Box::pin(tokio::io::join(StreamReader::new(output), SinkWriter::new(CopyToBytes::new(input))))))
+        let channel = tokio::io::join(StreamReader::new(output), SinkWriter::new(CopyToBytes::new(input)));
+        Ok(GuestConnection::Dialed(Box::new(Box::pin(channel))))
     }
 }

@@ -70,8 +70,10 @@ pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;
 pub use follow::{for_each_key, until};
+pub use gateway::IngressSockets;
 pub use gateway::authority::derive_key_pair;
 pub use guest_agent::find_guest_agent;
+pub use guest_port::GuestConnection;
 pub use health::HealthOptions;
 pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
@@ -106,7 +108,7 @@ use record::VmRecords;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -319,9 +321,22 @@ impl Agent {
         })
     }
 
-    /// Runs the gateway whenever it is needed, until the engine stops. This process must be `blixard`. `ingress`
-    /// has the sockets for `Order::Listen`, if this node serves names.
-    pub async fn run_gateway(&self, dns_upstream: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> Result<(), String> {
+    /// Takes over the gateways of earlier daemons, and returns their listeners. Nothing about those can be trusted.
+    pub async fn adopt_gateways(&self) -> Vec<OwnedFd> {
+        self.0.gateway.adopt().await
+    }
+
+    /// Shows in the node's status and health why it cannot serve names.
+    pub fn set_listener_problem(&self, problem: Option<String>) {
+        self.0.gateway.set_listener_problem(problem);
+    }
+
+    /// Runs the gateway whenever it is needed, until the engine stops. This process must be `blixard`.
+    pub async fn run_gateway(
+        &self,
+        dns_upstream: &[SocketAddr],
+        ingress: Option<&IngressSockets>,
+    ) -> Result<(), String> {
         tokio::select! {
             () = self.0.gateway.run(dns_upstream, ingress) => Ok(()),
             ended = gateway::trust::follow(&self.0) => ended,

@@ -2,6 +2,7 @@
 //! when the host is in trouble. The sampler of the `usage` files shares the measurements.
 
 use crate::Leftovers;
+use crate::gateway::Gateway;
 use crate::instances::Instances;
 use crate::lease::clock_offset::ClockOffset;
 use crate::record::VmRecords;
@@ -43,10 +44,11 @@ impl Errors {
     }
 }
 
-pub(super) async fn sample(meters: Arc<Meters>) -> Result<HostMetrics, Refusal> {
+pub(super) async fn sample(meters: Arc<Meters>, gateway: Arc<Gateway>) -> Result<HostMetrics, Refusal> {
     let mut errors = Errors::default();
     let vms = query_hypervisors(meters.instances.all(), &mut errors).await;
-    let reading = blocking::run(move || read_host(&meters, vms, errors));
+    let requests = gateway.count_requests().await;
+    let reading = blocking::run(move || read_host(&meters, vms, requests, errors));
     let timed_out = |_| Refusal::timed_out("interrupted: this host's /proc or data directory does not respond");
     tokio::time::timeout(HOST_TIMEOUT, reading).await.map_err(timed_out)?.map_err(Refusal::fault)
 }
@@ -77,7 +79,12 @@ async fn vm_stats(instance: Arc<dyn Instance>) -> Result<VmStats, String> {
 }
 
 /// Completes the sample with everything that is read from files.
-fn read_host(meters: &Meters, vms: Vec<(VmUsage, Option<u32>)>, mut errors: Errors) -> HostMetrics {
+fn read_host(
+    meters: &Meters,
+    vms: Vec<(VmUsage, Option<u32>)>,
+    requests: Vec<(&'static str, u64)>,
+    mut errors: Errors,
+) -> HostMetrics {
     let vms = read_vms(meters, vms, &mut errors);
     let data_disk = errors.check(data_disk(meters));
     let (host, daemon) = (errors.check(stats::of_host()), errors.check(stats::of_daemon()));
@@ -90,6 +97,7 @@ fn read_host(meters: &Meters, vms: Vec<(VmUsage, Option<u32>)>, mut errors: Erro
         tasks: meters.supervisor.upgrade().map(|supervisor| supervisor.task_counts()).unwrap_or_default(),
         clock_ahead_ms: clock_offset.map(|offset| offset.ahead_ms()),
         leftovers: meters.leftovers.list().len(),
+        requests,
         errors: errors.0,
     }
 }

@@ -14,6 +14,11 @@ pub trait GuestAccess {
         Box::pin(async { String::new() })
     }
 
+    /// This node's lines of the VM's file `requests`.
+    fn requests(&self, _vm: VmId) -> BoxFuture<'static, String> {
+        Box::pin(async { String::new() })
+    }
+
     /// Wakes a VM of any node if it sleeps, and waits for that. It does nothing in any other state. The caller sets the
     /// deadline.
     fn keep_awake(&self, _vm: VmId) -> BoxFuture<'_, Result<Awake, Refusal>> {

@@ -18,6 +18,8 @@ pub struct HostMetrics {
     pub clock_ahead_ms: Option<i64>,
     /// The resources that could not be released.
     pub leftovers: usize,
+    /// The requests to the names of VMs since the daemon's start, by outcome.
+    pub requests: Vec<(&'static str, u64)>,
     /// The number of measurements that failed.
     pub errors: u64,
 }

@@ -12,7 +12,7 @@ use blixard_engine_state::ingress::Site;
 use blixard_engine_state::{AccessTarget, Permission, UserId};
 use blixard_fs_tree::Tree;
 use blixard_fs_tree::logins::Grant;
-use blixard_gateway::ingress::protocol::{Proof, Verdict, Visitor};
+use blixard_gateway::ingress::protocol::{Decision, Proof, Target, Verdict, Visitor};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -106,6 +106,11 @@ impl Admission {
             None => None,
         };
         Admission { verdict: judge(server, site, pass.as_ref()), site, host, pass }
+    }
+
+    pub fn decision(&self) -> Decision {
+        let target = self.site.map(|site| Target { vm: site.vm.0, port: site.port });
+        Decision { verdict: self.verdict.clone(), target }
     }
 
     /// Resolves when the name leads elsewhere, or the verdict has changed.

@@ -280,6 +280,35 @@ impl ForwardedFile {
     }
 }
 
+/// A short text file on another node, for a file that gathers those of several.
+#[derive(Clone)]
+pub(super) struct PeerText(Arc<ForwardedFile>);
+
+impl PeerText {
+    const BYTES_MAX: usize = 1 << 20;
+
+    pub(super) fn new(
+        request: &RequestContext<'_>,
+        node: &Node,
+        path: String,
+        mode: OpenMode,
+    ) -> Result<PeerText, Refusal> {
+        forwarded(request, node, path, mode, READ_TIMEOUT, || "only a user can ask for this".to_owned()).map(PeerText)
+    }
+
+    pub(super) async fn read(self) -> Result<String, Refusal> {
+        let mut text = Vec::new();
+        while text.len() < PeerText::BYTES_MAX {
+            let data = self.0.read(PeerText::BYTES_MAX).await?;
+            if data.is_empty() {
+                return Ok(String::from_utf8_lossy(&text).into_owned());
+            }
+            text.extend(data);
+        }
+        Err(Refusal::fault(format!("the text of node '{}' is too long", self.0.node.name)))
+    }
+}
+
 /// A forwarded file that is read at offsets.
 struct SeekableHandle(Arc<ForwardedFile>);
 

@@ -17,6 +17,8 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     capacity(sample, node, out)?;
     health(sample, node, out)?;
     host(sample, out)?;
+    let requests = sample.host.requests.iter().map(|(outcome, count)| ([("outcome", *outcome)], *count));
+    out.counters("blixard_node_gateway_requests", "Requests to the names of VMs that this node has taken.", requests)?;
     tasks(&sample.host.tasks, out)?;
     process(&sample.host, out)
 }

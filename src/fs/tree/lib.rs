@@ -291,7 +291,7 @@ impl Sizing {
             "log" | "out" | "err" => Some(Sizing::Growing),
             "backup" | "disk" | "data" => Some(Sizing::Generated),
             "export" | "tokens" | "efivars" | "tpm" => Some(Sizing::Short),
-            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" => {
+            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" | "requests" => {
                 Some(Sizing::Sample)
             }
             "list" | "json" | "get" | "leaks" => Some(Sizing::Long),

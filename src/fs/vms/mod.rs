@@ -17,6 +17,7 @@ pub(crate) mod lost;
 mod migration;
 pub(super) mod publish;
 mod render;
+mod requests;
 pub(crate) mod session_log;
 mod snapshots;
 mod stats;
@@ -284,6 +285,13 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::NodeLocal(log::last_output),
         readers: Readers::OWNER,
         help: "the last lines of a container's entry point before it ended",
+    },
+    FileDef {
+        number: 43,
+        name: "requests",
+        content: FileContent::Stream(requests::open, None),
+        readers: Readers::OWNER,
+        help: "the recent requests to its names, with the cause of each failure",
     },
 ];
 

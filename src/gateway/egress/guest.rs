@@ -3,8 +3,8 @@
 use super::denials::Denials;
 use super::policy::Policy;
 use super::resolver::Resolver;
-use crate::link::Link;
 use crate::protocol::Question;
+use crate::uplink::{ABSENCE_MAX, Uplink};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
@@ -14,6 +14,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
 
 pub(super) const NOT_LISTED: &str = "it is not in egress=";
 
@@ -28,13 +29,13 @@ pub(super) struct Guest {
     pub(super) resolver: Resolver,
     pub(super) tls: ClientConfig,
     pub(super) tasks: Arc<Semaphore>,
-    link: Arc<Link>,
+    daemon: Arc<Uplink>,
     questions: Semaphore,
     denials: Mutex<Denials>,
 }
 
 impl Guest {
-    pub(super) fn new(id: String, policy: Policy, link: Arc<Link>, mut tls: ClientConfig) -> Guest {
+    pub(super) fn new(id: String, policy: Policy, daemon: Arc<Uplink>, mut tls: ClientConfig) -> Guest {
         // Each connection that may carry a secret verifies its server, and none continues another guest's session.
         tls.resumption = Resumption::disabled();
         Guest {
@@ -43,7 +44,7 @@ impl Guest {
             resolver: Resolver::new(),
             tls,
             tasks: Arc::new(Semaphore::new(TASKS_MAX)),
-            link,
+            daemon,
             questions: Semaphore::new(QUESTIONS_MAX),
             denials: Mutex::default(),
         }
@@ -59,7 +60,7 @@ impl Guest {
 
     pub(super) async fn ask<T: DeserializeOwned>(&self, question: Question) -> io::Result<T> {
         let _turn = self.questions.acquire().await;
-        self.link.call(&question, &[]).await
+        Ok(timeout(ABSENCE_MAX, self.daemon.ask(&question)).await??.0)
     }
 
     /// Records a refusal, and returns it as an error.

@@ -20,8 +20,10 @@ use self::guest::Guest;
 use self::policy::Policy;
 use crate::link::Link;
 use crate::socket;
+use crate::uplink::{ABSENCE_MAX, Uplink, until};
 use blixard_util::task::{TaskKind, TaskSet};
 use futures::FutureExt;
+use futures::future::join;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use std::collections::HashMap;
@@ -29,7 +31,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 static GUEST: TaskKind = TaskKind::new("egress-guest");
 static CONNECTION: TaskKind = TaskKind::new("egress-connection");
@@ -38,57 +42,104 @@ static CONNECTION: TaskKind = TaskKind::new("egress-connection");
 const CONNECTIONS_MAX: usize = 256;
 
 pub(crate) struct Guests {
-    link: Arc<Link>,
+    daemon: Arc<Uplink>,
     tls: ClientConfig,
-    served: HashMap<String, (Arc<Guest>, AbortHandle)>,
+    served: HashMap<String, Served>,
     tasks: TaskSet,
+    /// False once the first daemon is gone. The next one binds the guests' ports itself, for a new gateway.
+    is_accepting: watch::Sender<bool>,
+}
+
+struct Served {
+    guest: Arc<Guest>,
+    task: AbortHandle,
+    /// When its connections end, unless a daemon has confirmed its policy by then.
+    expiry: Option<Instant>,
 }
 
 impl Guests {
-    pub(crate) fn new(link: Arc<Link>, roots: RootCertStore) -> io::Result<Guests> {
+    pub(crate) fn new(roots: RootCertStore) -> io::Result<Guests> {
         let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
         let tls = builder.with_root_certificates(roots).with_no_client_auth();
-        Ok(Guests { link, tls, served: HashMap::new(), tasks: TaskSet::new(&GUEST) })
+        Ok(Guests {
+            daemon: Arc::default(),
+            tls,
+            served: HashMap::new(),
+            tasks: TaskSet::new(&GUEST),
+            is_accepting: watch::Sender::new(true),
+        })
+    }
+
+    pub(crate) fn attach(&self, link: Arc<Link>) {
+        self.daemon.attach(link);
+    }
+
+    pub(crate) fn detach(&mut self) {
+        self.daemon.detach();
+        self.is_accepting.send_replace(false);
+        for served in self.served.values_mut() {
+            served.expiry.get_or_insert(Instant::now() + ABSENCE_MAX);
+        }
     }
 
     pub(crate) fn serve(&mut self, id: String, policy: Policy, sockets: Vec<OwnedFd>) -> io::Result<()> {
-        if let Some((guest, _)) = self.served.get(&id) {
-            guest.set_policy(policy);
+        if let Some(served) = self.served.get_mut(&id) {
+            served.guest.set_policy(policy);
+            served.expiry = None;
+            return Ok(());
+        }
+        if !*self.is_accepting.borrow() {
+            // A newer gateway has this guest.
             return Ok(());
         }
         let [tcp, udp]: [OwnedFd; 2] = sockets.try_into().map_err(|_| io::Error::other("out of file descriptors"))?;
-        let guest = Arc::new(Guest::new(id.clone(), policy, self.link.clone(), self.tls.clone()));
-        let connections = accept_all(guest.clone(), TcpListener::from_std(tcp.into())?);
-        let queries = dns::serve_udp(guest.clone(), UdpSocket::from_std(udp.into())?);
-        let task = self.tasks.spawn(futures::future::join(connections, queries).map(drop));
-        self.served.insert(id, (guest, task));
+        let (tcp, udp) = (TcpListener::from_std(tcp.into())?, UdpSocket::from_std(udp.into())?);
+        let guest = Arc::new(Guest::new(id.clone(), policy, self.daemon.clone(), self.tls.clone()));
+        let task = self.tasks.spawn(serve_guest(guest.clone(), tcp, udp, self.is_accepting.subscribe()));
+        self.served.insert(id, Served { guest, task, expiry: None });
         Ok(())
     }
 
     pub(crate) fn collect(&self, id: &str) -> Denials {
-        self.served.get(id).map(|(guest, _)| guest.take_denials()).unwrap_or_default()
+        self.served.get(id).map(|served| served.guest.take_denials()).unwrap_or_default()
     }
 
     pub(crate) fn dismiss(&mut self, id: &str) {
-        if let Some((_, task)) = self.served.remove(id) {
-            task.abort();
+        if let Some(served) = self.served.remove(id) {
+            served.task.abort();
         }
     }
 
-    /// Resolves if a guest's task panics. Cancel safe.
-    pub(crate) async fn failed(&mut self) -> String {
-        while let Some((_, ended)) = self.tasks.join_next().await {
-            if let Err(failure) = ended {
-                return failure;
-            }
+    pub(crate) fn is_drained(&self) -> bool {
+        self.tasks.is_empty()
+    }
+
+    /// Waits until a guest's task has ended or its policy has expired. Fails if a task panics. Cancel safe.
+    pub(crate) async fn advance(&mut self) -> Result<(), String> {
+        let first_expiry = self.served.values().filter_map(|served| served.expiry).min();
+        tokio::select! {
+            Some((_, ended)) = self.tasks.join_next() => return ended,
+            () = until(first_expiry) => {}
         }
-        std::future::pending().await
+        for (_, expired) in self.served.extract_if(|_, served| served.expiry == first_expiry) {
+            expired.task.abort();
+        }
+        Ok(())
     }
 }
 
-async fn accept_all(guest: Arc<Guest>, listener: TcpListener) {
+async fn serve_guest(guest: Arc<Guest>, tcp: TcpListener, udp: UdpSocket, mut is_accepting: watch::Receiver<bool>) {
     let mut connections = TaskSet::new(&CONNECTION);
+    let serving = join(accept_all(&guest, tcp, &mut connections), dns::serve_udp(guest.clone(), udp));
+    tokio::select! {
+        _ = serving => {}
+        _ = is_accepting.changed() => {}
+    }
+    while connections.join_next().await.is_some() {}
+}
+
+async fn accept_all(guest: &Arc<Guest>, listener: TcpListener, connections: &mut TaskSet) {
     loop {
         tokio::select! {
             Some(_ended) = connections.join_next() => {}

@@ -1,27 +1,26 @@
 //! Asks the daemon, and remembers its answers so that most requests do not reach it.
 
 use super::ACME_CHALLENGE;
+use super::guest_stream::{self, Direct};
 use super::pool::Pool;
-use super::protocol::{CONNECT_TIMEOUT, Obstacle, Question, Verdict, Visitor};
-use crate::link::{Call, Link};
+use super::protocol::{CONNECT_TIMEOUT, Decision, Obstacle, Question, Route, Verdict, Visitor};
+use crate::link::{Call, is_cut};
 use crate::protocol::Credentials;
-use crate::proxy::{HANDSHAKE_TIMEOUT, HTTP1, HTTP2, server_config};
+use crate::proxy::{HTTP1, HTTP2, server_config};
 use crate::socket::Stream;
+use crate::uplink::{ABSENCE_MAX, Uplink, within};
+use blixard_util::task::{Task, TaskKind};
 use parking_lot::Mutex;
-use rustix::net::{RecvFlags, recv};
 use rustls::ServerConfig;
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, Interest, ReadBuf};
-use tokio::net::UnixStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
+
+static VISIT: TaskKind = TaskKind::new("ingress-visit");
 
 /// A flood of clients waits here, and not in the daemon.
 const QUESTIONS_MAX: usize = 8;
@@ -29,9 +28,9 @@ const QUESTIONS_MAX: usize = 8;
 const CACHED_MAX: usize = 512;
 const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(2);
 
+#[derive(Default)]
 pub(super) struct Daemon {
-    link: Link,
-    questions: Semaphore,
+    questions: Arc<Questions>,
     certificates: Mutex<HashMap<String, Certificate>>,
     visits: Mutex<HashMap<Visitor, Arc<Visit>>>,
 }
@@ -43,40 +42,78 @@ struct Certificate {
     config: Arc<ServerConfig>,
 }
 
-/// A verdict, which holds until its call ends.
-pub(super) struct Visit {
-    pub(super) visitor: Visitor,
-    pub(super) verdict: Verdict,
-    pub(super) call: Call,
-    /// Visitors share no connection to a guest.
-    pub(super) pool: Arc<Pool>,
+struct Questions {
+    link: Uplink,
+    turns: Semaphore,
 }
 
-impl Daemon {
-    pub(super) fn new(link: Link) -> Daemon {
-        Daemon {
-            link,
-            questions: Semaphore::new(QUESTIONS_MAX),
-            certificates: Mutex::default(),
-            visits: Mutex::default(),
+impl Default for Questions {
+    fn default() -> Questions {
+        Questions { link: Uplink::default(), turns: Semaphore::new(QUESTIONS_MAX) }
+    }
+}
+
+impl Questions {
+    async fn ask<T: DeserializeOwned>(&self, question: &Question) -> io::Result<(T, Call)> {
+        let _turn = self.turns.acquire().await;
+        self.link.ask(question).await
+    }
+
+    /// Returns when the decision no longer holds. If its daemon ends, the next one must come to the same decision.
+    async fn follow(&self, question: Question, decision: Decision, mut call: Call, is_confirmed: watch::Sender<bool>) {
+        // Only a daemon can tell whether a user still has the right.
+        let is_public = decision.verdict == Verdict::Admitted { user: None };
+        let patience = (!is_public).then_some(ABSENCE_MAX);
+        while call.answer::<()>().await.is_err() {
+            is_confirmed.send_replace(false);
+            match within(patience, self.ask::<Decision>(&question)).await {
+                Ok((again, next)) if again == decision => call = next,
+                _ => return,
+            }
+            is_confirmed.send_replace(true);
         }
     }
 
-    async fn ask<T: DeserializeOwned>(&self, question: &Question) -> io::Result<(T, Call)> {
-        let in_turn = async {
-            let _turn = self.questions.acquire().await;
-            self.ask_now(question, &[]).await
-        };
-        timeout(HANDSHAKE_TIMEOUT, in_turn).await?
+    /// Returns when the guest of a direct connection has stopped or left.
+    async fn hold(&self, visitor: Visitor, generation: u64, mut call: Call) {
+        let question = Question::Hold { visitor, generation };
+        while call.answer::<()>().await.is_err() {
+            let Ok(((), next)) = self.ask(&question).await else { return };
+            call = next;
+        }
+    }
+}
+
+/// A decision about a visitor.
+pub(super) struct Visit {
+    pub(super) visitor: Visitor,
+    pub(super) decision: Decision,
+    /// Visitors share no connection to a guest.
+    pub(super) pool: Arc<Pool>,
+    /// False while the daemon is away. It closes when the decision no longer holds.
+    is_confirmed: watch::Receiver<bool>,
+    _follower: Task<()>,
+}
+
+impl Visit {
+    pub(super) async fn revoked(&self) {
+        let mut changes = self.is_confirmed.clone();
+        while changes.changed().await.is_ok() {}
     }
 
-    async fn ask_now<T: DeserializeOwned>(
-        &self,
-        question: &Question,
-        with: &[BorrowedFd<'_>],
-    ) -> io::Result<(T, Call)> {
-        let mut call = self.link.begin(question, with).await?;
-        Ok((call.answer().await?, call))
+    /// False if a new request needs a new decision.
+    fn is_current(&self) -> bool {
+        self.is_confirmed.has_changed().is_ok() && *self.is_confirmed.borrow()
+    }
+}
+
+impl Daemon {
+    pub(super) fn link(&self) -> &Uplink {
+        &self.questions.link
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, question: &Question) -> io::Result<(T, Call)> {
+        timeout(ABSENCE_MAX, self.questions.ask(question)).await?
     }
 
     pub(super) async fn certificate(&self, host: &str) -> io::Result<Arc<ServerConfig>> {
@@ -109,7 +146,7 @@ impl Daemon {
 
     pub(super) async fn visit(&self, visitor: Visitor) -> io::Result<Arc<Visit>> {
         let visit = self.find_visit(visitor).await?;
-        if visit.visitor.proof.is_some() && visit.verdict == (Verdict::Admitted { user: None }) {
+        if visit.visitor.proof.is_some() && visit.decision.verdict == (Verdict::Admitted { user: None }) {
             // Anyone can make up proofs for a public name, and each would keep a call open.
             return self.find_visit(Visitor { host: visit.visitor.host.clone(), proof: None }).await;
         }
@@ -120,13 +157,18 @@ impl Daemon {
         if let Some(known) = self.known_visit(&visitor) {
             return Ok(known);
         }
-        let (verdict, call) = self.ask(&Question::Visit(visitor.clone())).await?;
+        let question = Question::Visit(visitor.clone());
+        let (decision, call) = self.ask::<Decision>(&question).await?;
         // Another request may have asked at the same time.
-        if let Some(known) = self.known_visit(&visitor).filter(|known| known.verdict == verdict) {
+        if let Some(known) = self.known_visit(&visitor).filter(|known| known.decision == decision) {
             return Ok(known);
         }
-        let visit = Arc::new(Visit { visitor: visitor.clone(), verdict, call, pool: Arc::default() });
-        if matches!(visit.verdict, Verdict::Admitted { .. }) {
+        let (confirmations, is_confirmed) = watch::channel(true);
+        let (questions, expected) = (self.questions.clone(), decision.clone());
+        let _follower = VISIT.spawn(async move { questions.follow(question, expected, call, confirmations).await });
+        let pool = Arc::default();
+        let visit = Arc::new(Visit { visitor: visitor.clone(), decision, pool, is_confirmed, _follower });
+        if matches!(visit.decision.verdict, Verdict::Admitted { .. }) {
             let mut visits = self.visits.lock();
             if visits.len() >= CACHED_MAX {
                 visits.retain(|_, visit| Arc::strong_count(visit) > 1);
@@ -137,7 +179,7 @@ impl Daemon {
     }
 
     fn known_visit(&self, visitor: &Visitor) -> Option<Arc<Visit>> {
-        self.visits.lock().get(visitor).filter(|visit| !visit.call.has_ended()).cloned()
+        self.visits.lock().get(visitor).filter(|visit| visit.is_current()).cloned()
     }
 
     pub(super) async fn dashboard(&self) -> io::Result<Option<String>> {
@@ -145,32 +187,29 @@ impl Daemon {
     }
 
     pub(super) async fn connect(&self, visitor: &Visitor) -> Result<Box<dyn Stream>, Obstacle> {
-        let (near, far) = UnixStream::pair().map_err(|_| Obstacle::TooBusy)?;
-        let question = Question::Connect(visitor.clone());
-        match timeout(CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT, self.ask_now(&question, &[far.as_fd()])).await {
-            Ok(Ok((None, call))) => {
-                let (input, output) = near.into_split();
-                Ok(Box::new(tokio::io::join(input.chain(Ending(call)), output)))
-            }
-            Ok(Ok((Some(obstacle), _))) => Err(obstacle),
+        match timeout(CONNECT_TIMEOUT + ABSENCE_MAX, self.try_to_connect(visitor)).await {
+            Ok(Ok(connected)) => connected,
             Ok(Err(_)) | Err(_) => Err(Obstacle::NodeUnreachable),
         }
     }
-}
 
-/// Reads as empty after a clean close, and else fails. A response without a length would otherwise pass for whole.
-struct Ending(Call);
-
-impl AsyncRead for Ending {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Ending(Call(socket)) = &*self;
+    async fn try_to_connect(&self, visitor: &Visitor) -> io::Result<Result<Box<dyn Stream>, Obstacle>> {
+        let question = Question::Connect(visitor.clone());
         loop {
-            ready!(socket.poll_read_ready(cx))?;
-            match socket.try_io(Interest::READABLE, || Ok(recv(socket, &mut [0], RecvFlags::PEEK)?.0)) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Ok(1..) => return Poll::Ready(Ok(())),
-                _ => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
-            }
+            // A wake takes long, so this question takes no turn.
+            let (route, call) = match self.link().ask::<Result<Route, Obstacle>>(&question).await? {
+                (Ok(route), call) => (route, call),
+                (Err(obstacle), _) => return Ok(Err(obstacle)),
+            };
+            let mut sockets = match call.take().await {
+                Err(error) if is_cut(&error) => continue,
+                taken => taken?,
+            };
+            let Some(socket) = sockets.pop() else { return Ok(Err(Obstacle::TooBusy)) };
+            let Route::Direct { generation } = route else { return guest_stream::relayed(socket, call).map(Ok) };
+            let (questions, visitor) = (self.questions.clone(), visitor.clone());
+            let guest_left = async move { questions.hold(visitor, generation, call).await };
+            return Ok(Ok(Box::new(Direct::new(socket, guest_left)?)));
         }
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn finish(daemon: &Daemon, origin: &Origin, request: &Request) 
     let parameter = |prefix: &str| request.uri().query()?.split('&').find_map(|pair| pair.strip_prefix(prefix));
     let pass = parameter("pass=").unwrap_or_default();
     let visitor = Visitor { host: origin.host.clone(), proof: headers::pass_proof(request.headers(), origin, pass) };
-    if !matches!(daemon.visit(visitor).await?.verdict, Verdict::Admitted { user: Some(_) }) {
+    if !matches!(daemon.visit(visitor).await?.decision.verdict, Verdict::Admitted { user: Some(_) }) {
         return Ok(page(
             StatusCode::FORBIDDEN,
             format!("The login has failed. Allow cookies, and open {origin} again."),

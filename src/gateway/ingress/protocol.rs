@@ -5,6 +5,8 @@ use std::time::Duration;
 
 /// The longest that the daemon takes to wake a VM and connect to it.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// A connection to a guest ends after this long without data.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The path under every name to which the dashboard returns a browser.
 pub const LOGIN_PATH: &str = "/.blixard/login";
 
@@ -12,11 +14,12 @@ pub const LOGIN_PATH: &str = "/.blixard/login";
 pub enum Question {
     /// The `Credentials` for a handshake.
     Certificate { host: String, is_challenge: bool },
-    /// A [`Verdict`]. The daemon keeps the call open for as long as that holds.
+    /// A [`Decision`]. The daemon keeps the call open, and answers a second time when the decision no longer holds.
     Visit(Visitor),
-    /// An `Option<`[`Obstacle`]`>`. Without one, the socket that came with the question leads to the guest's server.
-    /// A second answer before its end says that the server has closed it, and that it was not cut.
+    /// A `Result<`[`Route`]`, `[`Obstacle`]`>`. After a route, the daemon passes a socket to the guest's server.
     Connect(Visitor),
+    /// Takes over the call of a direct route that an earlier daemon has opened. The answer is `()`.
+    Hold { visitor: Visitor, generation: u64 },
     /// The `Option<String>` with the URL of a dashboard.
     Dashboard,
 }
@@ -38,6 +41,30 @@ pub enum Proof {
         pass: String,
         browser: String,
     },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    pub verdict: Verdict,
+    /// None for an unknown name.
+    pub target: Option<Target>,
+}
+
+/// Where a name leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub vm: u64,
+    pub port: u16,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Route {
+    /// A TCP connection to a guest of this node. The VM stays awake while the call is open. A second answer says that
+    /// this run of the VM has ended or left.
+    Direct { generation: u64 },
+    /// A Unix socket, which the daemon relays. A second answer says that the server has closed the connection, and
+    /// that it was not cut.
+    Relayed,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,17 +3,40 @@
 use super::Ingress;
 use super::daemon::Visit;
 use super::protocol::Obstacle;
+use super::request_log::with_causes;
 use crate::proxy::{Body, Request, Response, Scope, Upstream};
 use hyper::body::Body as _;
 use hyper::rt::Executor;
+use std::io;
 
-/// A request that is safe to repeat gets a second try, which carries it across a migration.
+pub(super) struct Failure {
+    /// What the visitor is told.
+    pub(super) obstacle: Obstacle,
+    /// What the VM's owner is told.
+    pub(super) cause: String,
+}
+
+impl Failure {
+    fn to_connect(obstacle: Obstacle, visit: &Visit) -> Failure {
+        let cause = match (obstacle, visit.decision.target) {
+            (Obstacle::NoAnswer, Some(target)) => format!("the guest accepts no connection on port {}", target.port),
+            _ => obstacle.to_string(),
+        };
+        Failure { obstacle, cause }
+    }
+
+    fn to_answer(error: &io::Error) -> Failure {
+        Failure { obstacle: Obstacle::NoAnswer, cause: format!("no valid response: {}", with_causes(error)) }
+    }
+}
+
+/// A request that is safe to repeat gets a second try, which carries it across a migration or a daemon's restart.
 pub(super) async fn send(
     ingress: &Ingress,
     visit: &Visit,
     client: &Scope,
     mut request: Request,
-) -> Result<Response, Obstacle> {
+) -> Result<Response, Failure> {
     let scope = ingress.upstreams.scope();
     let mut spare = None;
     if request.method().is_safe() && request.body().is_end_stream() {
@@ -26,14 +49,17 @@ pub(super) async fn send(
         let mut upstream = match idle.take() {
             Some(upstream) => upstream,
             None => {
-                let stream = ingress.daemon.connect(&visit.visitor).await?;
-                Upstream::new(&scope, stream, false).await.map_err(|_| Obstacle::NoAnswer)?
+                let connected = ingress.daemon.connect(&visit.visitor).await;
+                let stream = connected.map_err(|obstacle| Failure::to_connect(obstacle, visit))?;
+                Upstream::new(&scope, stream, false).await.map_err(|error| Failure::to_answer(&error))?
             }
         };
-        if let Ok(response) = upstream.send(client.clone(), request).await {
-            scope.execute(visit.pool.clone().keep(upstream));
-            return Ok(response);
+        match upstream.send(client.clone(), request).await {
+            Ok(response) => {
+                scope.execute(visit.pool.clone().keep(upstream));
+                return Ok(response);
+            }
+            Err(error) => request = spare.take().ok_or_else(|| Failure::to_answer(&error))?,
         }
-        request = spare.take().ok_or(Obstacle::NoAnswer)?;
     }
 }

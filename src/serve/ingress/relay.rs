@@ -5,27 +5,30 @@
 
 use blixard_engine::Engine;
 use blixard_engine::local::{Awake, GuestAccess};
-use blixard_engine_agent::{Agent, until};
+use blixard_engine_agent::{Agent, GuestConnection, until};
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::{ActualState, NodeId, Vm, VmId};
 use blixard_gateway::fair_share::{FairShare, Slot};
-use blixard_gateway::ingress::protocol::{CONNECT_TIMEOUT, Obstacle};
+use blixard_gateway::ingress::protocol::{CONNECT_TIMEOUT, Obstacle, SILENCE_TIMEOUT};
 use blixard_ninep::identity::Identity;
 use blixard_peers::Service;
 use blixard_peers::connect::open_channel;
 use blixard_text::Code;
+use blixard_util::backoff::Backoff;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Half of what the port for nodes accepts, so that Raft always finds room.
 const CONNECTIONS_MAX: usize = 2_048;
 /// For a connection to a running guest, and for another node's request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a request waits for the VM's node, whose daemon may be restarting. No event says when it listens again.
+const NODE_WAIT_MAX: Duration = Duration::from_secs(60);
+const NODE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 const BUFFER_BYTES: usize = 32 << 10;
 /// By their bytes between nodes, which may run different releases.
 const ANSWERS: [Option<Obstacle>; 7] = [
@@ -47,9 +50,14 @@ pub(crate) struct Relay {
 }
 
 pub(super) struct Opened {
-    guest: Channel,
+    pub(super) guest: GuestConnection,
+    pub(super) claim: Claim,
+}
+
+/// A connection's share of the limit. It keeps the VM awake.
+pub(super) struct Claim {
     /// As it was when the connection was made.
-    vm: Arc<Vm>,
+    pub(super) vm: Arc<Vm>,
     _held: (Slot<VmId>, Awake),
 }
 
@@ -77,24 +85,57 @@ impl Relay {
         until(&self.engine, || self.engine.state().seq() >= seq).await;
     }
 
-    /// Wakes the VM if it sleeps.
+    /// Wakes the VM if it sleeps, and waits for its node if that is restarting.
     pub(super) async fn open(&self, id: VmId, port: u16) -> Result<Opened, Obstacle> {
+        let began = Instant::now();
+        let mut backoff = NODE_RETRY_BACKOFF;
         let slot = self.connections.take(id).ok_or(Obstacle::TooBusy)?;
-        let follow_vm = async {
+        let wait_for_node = async {
             loop {
-                let awake = self.agent.keep_awake(id).await.map_err(|refusal| self.explain(id, refusal.code))?;
-                let vm = self.engine.state().vms.get(id).cloned().ok_or(Obstacle::NotRunning)?;
-                let connected = tokio::select! {
-                    biased;
-                    connected = self.connect(&vm, port) => connected,
-                    () = until(&self.engine, || self.has_left(&vm)) => continue,
-                };
-                if !self.has_left(&vm) {
-                    return Ok(Opened { guest: connected?, vm, _held: (slot, awake) });
+                match self.follow_vm(id, port).await {
+                    Err(Obstacle::NodeUnreachable) if !self.is_lost(id) && began.elapsed() < NODE_WAIT_MAX => {}
+                    outcome => return outcome,
                 }
+                sleep(backoff.next_delay()).await;
             }
         };
-        timeout(CONNECT_TIMEOUT, follow_vm).await.map_err(|_| Obstacle::NoAnswer)?
+        let (guest, vm, awake) = timeout(CONNECT_TIMEOUT, wait_for_node).await.map_err(|_| Obstacle::NoAnswer)??;
+        Ok(Opened { guest, claim: Claim { vm, _held: (slot, awake) } })
+    }
+
+    async fn follow_vm(&self, id: VmId, port: u16) -> Result<(GuestConnection, Arc<Vm>, Awake), Obstacle> {
+        loop {
+            let awake = self.agent.keep_awake(id).await.map_err(|refusal| self.explain(id, refusal.code))?;
+            let vm = self.engine.state().vms.get(id).cloned().ok_or(Obstacle::NotRunning)?;
+            let connected = tokio::select! {
+                biased;
+                connected = self.connect(&vm, port) => connected,
+                () = self.left(&vm) => continue,
+            };
+            if !self.has_left(&vm) {
+                return Ok((connected?, vm, awake));
+            }
+        }
+    }
+
+    /// For a connection that an earlier daemon has opened. None if that run of the VM is no longer on this node.
+    pub(super) async fn reclaim(&self, id: VmId, generation: u64) -> Option<Claim> {
+        let vm = self.engine.state().vms.get(id).cloned()?;
+        if vm.node != Some(self.node) || vm.generation != generation || !vm.is_active() {
+            return None;
+        }
+        let slot = self.connections.take(id)?;
+        Some(Claim { vm, _held: (slot, self.agent.keep_awake(id).await.ok()?) })
+    }
+
+    fn is_lost(&self, id: VmId) -> bool {
+        let state = self.engine.state();
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.node?));
+        node.is_none_or(|node| node.lease.expired)
+    }
+
+    pub(super) async fn left(&self, before: &Vm) {
+        until(&self.engine, || self.has_left(before)).await;
     }
 
     /// Why a wake has failed.
@@ -114,13 +155,14 @@ impl Relay {
         self.engine.state().vms.get(before.id).is_none_or(|vm| place(vm) != place(before))
     }
 
-    async fn connect(&self, vm: &Vm, port: u16) -> Result<Channel, Obstacle> {
+    async fn connect(&self, vm: &Vm, port: u16) -> Result<GuestConnection, Obstacle> {
         let is_listed = vm.spec.serving.http.iter().any(|listed| listed.get() == port);
         let Some(node) = vm.node.filter(|_| vm.actual == ActualState::Running && is_listed) else {
             return Err(Obstacle::NotRunning);
         };
         if node != self.node {
-            return self.connect_through(node, vm, port).await.map_err(|_| Obstacle::NodeUnreachable)?;
+            let connected = self.connect_through(node, vm, port).await.map_err(|_| Obstacle::NodeUnreachable)?;
+            return connected.map(GuestConnection::Dialed);
         }
         match timeout(STEP_TIMEOUT, self.agent.connect(vm, port)).await {
             Ok(Ok(guest)) => Ok(guest),
@@ -144,7 +186,11 @@ impl Relay {
     /// Succeeds only if the guest has closed the connection, which may be how it ends a response.
     pub(super) async fn copy(&self, client: &mut Channel, opened: Opened) -> io::Result<()> {
         let (from_client, to_client) = tokio::io::split(client);
-        let (from_guest, to_guest) = tokio::io::split(opened.guest);
+        let guest: Channel = match opened.guest {
+            GuestConnection::Direct(stream) => Box::new(stream),
+            GuestConnection::Dialed(channel) => channel,
+        };
+        let (from_guest, to_guest) = tokio::io::split(guest);
         let last_data = Mutex::new(Instant::now());
         let silence = async {
             let deadline = || *last_data.lock() + SILENCE_TIMEOUT;
@@ -156,7 +202,7 @@ impl Relay {
             copied = copy_one_way(from_guest, to_client, &last_data) => return copied?,
             // A server that refuses an upload stops reading, and its answer is still to come.
             Ok(_ended) = copy_one_way(from_client, to_guest, &last_data) => {}
-            () = until(&self.engine, || self.has_left(&opened.vm)) => {}
+            () = self.left(&opened.claim.vm) => {}
             () = silence => {}
         }
         Err(io::ErrorKind::ConnectionAborted.into())

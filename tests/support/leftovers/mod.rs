@@ -43,9 +43,23 @@ pub fn job_processes(data: &Path) -> Vec<u32> {
     pids
 }
 
-/// Removes the firewall tables and dnsmasq's files that a node leaves while it has guests or when it is killed.
+/// A gateway would wait a minute for the node's next daemon.
+fn end_gateways(data: &Path) {
+    for socket in std::fs::read_dir(data.join("gateways")).into_iter().flatten().flatten() {
+        let name = socket.file_name().into_string().unwrap();
+        let (pid, ticks) = name.split_once('-').unwrap();
+        if blixard::engine::host::process::start_ticks(pid.parse().unwrap()).unwrap() == ticks.parse().ok() {
+            let pid = rustix::process::Pid::from_raw(pid.parse().unwrap()).unwrap();
+            let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+        }
+    }
+}
+
+/// Removes the gateways, firewall tables and dnsmasq's files that a node leaves while it has guests or when it is
+/// killed.
 #[allow(dead_code, reason = "only tests with a daemon need it")]
 pub fn remove_network(data: &Path) {
+    end_gateways(data);
     let names = blixard::engine::host::net::Names::new(&blixard::engine::agent::device_tag(data));
     let _ = std::fs::remove_dir_all(names.run_dir());
     if data.join("ruleset.nft").exists() {

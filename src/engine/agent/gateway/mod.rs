@@ -1,51 +1,66 @@
 //! The daemon's side of the gateway. The process runs only while this node serves names, or a guest needs it.
+//! Those of earlier daemons run beside it until they have drained.
 
 mod answers;
 pub(crate) mod authority;
+mod orders;
 mod policy;
 mod process;
 pub(crate) mod trust;
 
-use self::policy::Surroundings;
+use self::orders::{Orders, Role};
+use self::process::{GatewayProcess, SOCKETS_DIR};
 use crate::{AgentOptions, KeyStore};
 use blixard_engine::Engine;
 use blixard_engine_host::net::{Entrance, Entrances};
-use blixard_engine_state::{Guest, JobId, NodeId, ObjectKind, VmId};
+use blixard_engine_state::{Guest, JobId, NodeId, VmId};
 use blixard_gateway::egress::denials::Denials;
-use blixard_gateway::egress::policy::Policy;
+use blixard_gateway::ingress::request_log::{Counts, Outcome, Record};
 use blixard_gateway::link::Link;
 use blixard_gateway::protocol::Order;
 use blixard_util::backoff::Backoff;
+use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
-/// What a policy depends on. A change of the cluster's settings counts for its pools.
-const POLICY_INPUTS: [ObjectKind; 5] =
-    [ObjectKind::Vm, ObjectKind::Secret, ObjectKind::User, ObjectKind::Pool, ObjectKind::Node];
+/// A scrape must not wait for a gateway that hangs.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a gateway needs to serve the names of VMs.
+pub struct IngressSockets {
+    /// The gateways' end of the link for questions about names.
+    pub link: OwnedFd,
+    pub https_port: u16,
+    /// The list only grows. Clients wait in their backlog while the gateway restarts.
+    pub listeners: watch::Sender<Vec<Arc<OwnedFd>>>,
+}
 
 pub(crate) struct Gateway {
     engine: Engine,
     node: NodeId,
     keys: Option<Arc<KeyStore>>,
     entrances: watch::Sender<BTreeMap<Guest, Arc<Entrance>>>,
-    /// To the process, while that runs.
-    link: Mutex<Weak<Link>>,
+    sockets_dir: PathBuf,
+    /// From their adoption until [`Gateway::run`].
+    adopted: Mutex<Vec<GatewayProcess>>,
+    /// To the processes, while they run.
+    links: Mutex<Vec<Weak<Link>>>,
+    request_counts: Mutex<Counts>,
     /// A VM's list outlasts its stop, which a refusal may have caused.
     denials: Mutex<BTreeMap<Guest, Denials>>,
-    warning: Mutex<Option<String>>,
+    failure: Mutex<Option<String>>,
+    listener_problem: Mutex<Option<String>>,
 }
-
-/// What the process has been told.
-type Served = BTreeMap<Guest, (Arc<Entrance>, Policy)>;
 
 impl Gateway {
     pub(crate) fn new(engine: &Engine, options: &AgentOptions) -> Gateway {
@@ -54,9 +69,13 @@ impl Gateway {
             node: options.node,
             keys: options.key_store.clone(),
             entrances: watch::Sender::default(),
-            link: Mutex::default(),
+            sockets_dir: options.data_dir.join(SOCKETS_DIR),
+            adopted: Mutex::default(),
+            links: Mutex::default(),
+            request_counts: Mutex::new(Counts::from(Outcome::ALL.map(|outcome| (outcome, 0)))),
             denials: Mutex::default(),
-            warning: Mutex::default(),
+            failure: Mutex::default(),
+            listener_problem: Mutex::default(),
         }
     }
 
@@ -77,13 +96,43 @@ impl Gateway {
     }
 
     pub(crate) fn warning(&self) -> Option<String> {
-        self.warning.lock().clone()
+        self.listener_problem.lock().clone().or(self.failure.lock().clone())
+    }
+
+    pub(crate) fn set_listener_problem(&self, problem: Option<String>) {
+        *self.listener_problem.lock() = problem;
+    }
+
+    fn links(&self) -> Vec<Arc<Link>> {
+        self.links.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// This node's lines of the VM's file `requests`.
+    pub(crate) async fn requests(&self, vm: VmId) -> String {
+        let node = self.engine.state().nodes.get(self.node).map(|node| node.name.clone()).unwrap_or_default();
+        let mut text = String::new();
+        for link in self.links() {
+            // A process that has just ended has nothing to add.
+            let records: Vec<Record> = link.call(&Order::Requests { vm: vm.0 }, &[]).await.unwrap_or_default();
+            text.extend(records.iter().map(|record| record.print(&node)));
+        }
+        text
+    }
+
+    /// The requests since this daemon's start, by outcome.
+    pub(crate) async fn count_requests(&self) -> Vec<(&'static str, u64)> {
+        for link in self.links() {
+            let Ok(Ok(new)) = timeout(COUNT_TIMEOUT, link.call::<Counts>(&Order::Count, &[])).await else { continue };
+            for (outcome, total) in self.request_counts.lock().iter_mut() {
+                *total = total.saturating_add(new.get(outcome).copied().unwrap_or(0));
+            }
+        }
+        self.request_counts.lock().iter().map(|(outcome, count)| (outcome.name(), *count)).collect()
     }
 
     /// The text of the guest's file `denied`.
     pub(crate) async fn denied(&self, guest: Guest) -> String {
-        let link = self.link.lock().upgrade();
-        if let Some(link) = link {
+        for link in self.links() {
             // A process that has just ended has nothing to add.
             let _ended = self.collect(&link, guest).await;
         }
@@ -102,81 +151,56 @@ impl Gateway {
         Ok(())
     }
 
-    /// Runs until it is dropped. `resolvers` are the node's upstream DNS servers.
-    pub(crate) async fn run(&self, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) {
+    /// Takes over the gateways of earlier daemons, and returns their listeners.
+    pub(crate) async fn adopt(&self) -> Vec<OwnedFd> {
+        let (adopted, listeners) = GatewayProcess::adopt_all(&self.sockets_dir).await;
+        *self.adopted.lock() = adopted;
+        listeners
+    }
+
+    /// Runs until it is dropped, which leaves the processes to the next daemon. `resolvers` are the node's upstream DNS
+    /// servers.
+    pub(crate) async fn run(&self, resolvers: &[SocketAddr], ingress: Option<&IngressSockets>) {
+        let adopted = std::mem::take(&mut *self.adopted.lock());
+        let draining = adopted.into_iter().map(|process| self.supervise(process, Role::Draining, resolvers, ingress));
+        // For those, the end of the link is no failure: they exit after their last connection.
+        join(join_all(draining), self.run_current(resolvers, ingress)).await;
+    }
+
+    async fn run_current(&self, resolvers: &[SocketAddr], ingress: Option<&IngressSockets>) {
         let mut backoff = Backoff::new(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
-        while self.entrances.subscribe().wait_for(|guests| !guests.is_empty() || !ingress.is_empty()).await.is_ok() {
+        while self.entrances.subscribe().wait_for(|guests| !guests.is_empty() || ingress.is_some()).await.is_ok() {
             let started = Instant::now();
-            let Err(error) = self.run_process(resolvers, ingress).await else { continue };
+            let ended = match GatewayProcess::spawn(&self.sockets_dir).await {
+                Ok(process) => self.supervise(process, Role::Current, resolvers, ingress).await,
+                Err(error) => Err(error),
+            };
+            let Err(error) = ended else { continue };
             blixard_util::warn!(%error, "the gateway has failed; restarting it");
-            *self.warning.lock() = Some(format!("the gateway has failed: {error}"));
+            *self.failure.lock() = Some(format!("the gateway has failed: {error}"));
             if started.elapsed() > RESTART_DELAY_MAX {
                 backoff.reset();
             }
             sleep(backoff.next_delay()).await;
-            *self.warning.lock() = None;
+            *self.failure.lock() = None;
         }
     }
 
-    async fn run_process(&self, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> io::Result<()> {
-        let (mut child, link) = process::spawn()?;
-        let link = Arc::new(link);
-        *self.link.lock() = Arc::downgrade(&link);
+    async fn supervise(
+        &self,
+        process: GatewayProcess,
+        role: Role,
+        resolvers: &[SocketAddr],
+        ingress: Option<&IngressSockets>,
+    ) -> io::Result<()> {
+        self.links.lock().retain(|link| link.strong_count() > 0);
+        self.links.lock().push(Arc::downgrade(&process.link));
+        let orders = Orders { gateway: self, link: &process.link, role };
         let ended = tokio::select! {
-            ended = self.give_orders(&link, resolvers, ingress) => ended,
-            ended = answers::serve(&self.engine, self.keys.as_deref(), &self.entrances, &link) => ended,
+            ended = orders.give(resolvers, ingress) => ended,
+            ended = answers::serve(&self.engine, self.keys.as_deref(), &self.entrances, &process.link) => ended,
         };
         // One that has missed an order must not go on with the old rules.
-        ended.and(child.kill().await)
-    }
-
-    /// Returns when the process has no work left.
-    async fn give_orders(&self, link: &Link, resolvers: &[SocketAddr], ingress: &[BorrowedFd<'_>]) -> io::Result<()> {
-        if !ingress.is_empty() {
-            link.call::<()>(&Order::Listen, ingress).await?;
-        }
-        let versions = || POLICY_INPUTS.map(|kind| self.engine.state().directory(kind).objects.seq);
-        let mut entrances = self.entrances.subscribe();
-        let mut changes = self.engine.changes();
-        let mut surroundings = Surroundings::new(resolvers);
-        let mut served = Served::new();
-        loop {
-            let seen = versions();
-            let wanted = entrances.borrow_and_update().clone();
-            surroundings.update(&self.engine.state()).await;
-            self.reconcile(link, &mut served, wanted, &surroundings).await?;
-            if served.is_empty() && ingress.is_empty() {
-                return Ok(());
-            }
-            while versions() == seen {
-                tokio::select! {
-                    _ = entrances.changed() => break,
-                    changed = changes.changed() => changed.map_err(io::Error::other)?,
-                }
-            }
-        }
-    }
-
-    async fn reconcile(
-        &self,
-        link: &Link,
-        served: &mut Served,
-        wanted: BTreeMap<Guest, Arc<Entrance>>,
-        surroundings: &Surroundings,
-    ) -> io::Result<()> {
-        let gone = served.extract_if(.., |guest, (old, _)| !wanted.get(guest).is_some_and(|new| Arc::ptr_eq(old, new)));
-        for (guest, _) in Vec::from_iter(gone) {
-            self.collect(link, guest).await?;
-            link.call::<()>(&Order::Dismiss { guest: guest.to_string() }, &[]).await?;
-        }
-        for (guest, entrance) in wanted {
-            let policy = surroundings.complete(policy::of(&self.engine.state(), guest));
-            if served.get(&guest).is_none_or(|(_, known)| *known != policy) {
-                let order = Order::Serve { guest: guest.to_string(), policy: policy.clone() };
-                link.call::<()>(&order, &entrance.sockets()).await?;
-                served.insert(guest, (entrance, policy));
-            }
-        }
-        Ok(())
+        ended.and(process.end().await)
     }
 }

@@ -46,6 +46,7 @@ impl Agent {
             node: shared.options.node,
             data_dir: shared.options.data_dir.clone(),
             volumes: shared.volumes.clone(),
+            gateway: shared.gateway.clone(),
             clock_offset: shared.meters.clock_offset.clone(),
             can_run_guests: shared.capabilities().can_run_guests(),
             has_guest_uids: shared.host.guest_uid_base.is_some(),

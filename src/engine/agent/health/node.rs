@@ -1,6 +1,7 @@
 //! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
 use super::{HealthOptions, clock};
+use crate::gateway::Gateway;
 use crate::lease::clock_offset::ClockOffset;
 use crate::report::report;
 use crate::volumes::Volumes;
@@ -8,7 +9,7 @@ use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::stats;
 use blixard_engine_log::DISK_RESERVE_BYTES;
-use blixard_engine_state::rules::{RULES_HISTORY, RULES_MONITORING};
+use blixard_engine_state::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING};
 use blixard_engine_state::{Command, HealthState, NodeId, NodePart, NodeProblem};
 use blixard_util::blocking;
 use std::path::PathBuf;
@@ -33,6 +34,7 @@ pub(super) struct NodeParts {
     pub(super) node: NodeId,
     pub(super) data_dir: PathBuf,
     pub(super) volumes: Arc<Volumes>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) clock_offset: watch::Receiver<Option<ClockOffset>>,
     pub(super) can_run_guests: bool,
     pub(super) has_guest_uids: bool,
@@ -87,10 +89,18 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
                 .then(|| (HealthState::Degraded, "this node cannot run VMs; see `missing` in its status".to_owned())),
             NodePart::Certificate => (options.certificate)(),
             NodePart::History => scan_archive(parts),
+            NodePart::Gateway => scan_gateway(parts),
         }?;
         Some(NodeProblem { part: *part, state, reason: reason.into() })
     };
     NodePart::ALL.iter().filter_map(judge).collect()
+}
+
+fn scan_gateway(parts: &NodeParts) -> Finding {
+    if parts.engine.state().rules() < RULES_CALLS {
+        return None;
+    }
+    Some((HealthState::Degraded, parts.gateway.warning()?))
 }
 
 fn scan_disk(parts: &NodeParts) -> Finding {

@@ -31,6 +31,11 @@ impl GuestAccess for Agent {
         })
     }
 
+    fn requests(&self, vm: VmId) -> BoxFuture<'static, String> {
+        let gateway = self.0.gateway.clone();
+        Box::pin(async move { gateway.requests(vm).await })
+    }
+
     fn keep_awake(&self, vm: VmId) -> BoxFuture<'_, Result<Awake, Refusal>> {
         Box::pin(crate::sleep::keep_awake(&self.0, vm))
     }

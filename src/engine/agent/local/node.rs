@@ -18,7 +18,7 @@ impl LocalNode for Agent {
     }
 
     fn metrics(&self) -> BoxFuture<'static, Result<HostMetrics, Refusal>> {
-        Box::pin(metrics::sample(self.0.meters.clone()))
+        Box::pin(metrics::sample(self.0.meters.clone(), self.0.gateway.clone()))
     }
 
     fn status(&self) -> Vec<(String, String)> {
@@ -79,6 +79,10 @@ impl LocalNode for Agent {
 
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {
         (self.0.options.create_join_token)()
+    }
+
+    fn extend_lease(&self, length_ms: u64) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(self.0.lease.extend(&self.0.engine, self.0.options.node, length_ms))
     }
 
     fn set_log_filter(&self, directive: &str) -> Result<(), Refusal> {

@@ -2,7 +2,7 @@
 
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
-use crate::rules::{RULES_HISTORY, RULES_MONITORING};
+use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING};
 use crate::support::keyword_enum::words;
 use crate::{EventKind, HealthState, Node, Reply, State};
 use blixard_text::Refusal;
@@ -18,6 +18,7 @@ words!(
         Hypervisor = "hypervisor",
         Certificate = "certificate",
         History = "history",
+        Gateway = "gateway",
     }
 );
 
@@ -32,7 +33,11 @@ pub struct NodeProblem {
 impl NodeProblem {
     /// The rules that a report of it needs.
     pub fn since(&self) -> u8 {
-        if self.part == NodePart::History { RULES_HISTORY } else { RULES_MONITORING }
+        match self.part {
+            NodePart::History => RULES_HISTORY,
+            NodePart::Gateway => RULES_CALLS,
+            _ => RULES_MONITORING,
+        }
     }
 }
 

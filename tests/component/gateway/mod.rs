@@ -1,0 +1,4 @@
+//! The gateway in the test's process, with a fake daemon and local servers as its guests.
+
+mod adoption;
+mod fixture;
