@@ -100,7 +100,9 @@ fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path
 pub fn is_measured_stream(path: &Path) -> bool {
     let is_output = path.starts_with("jobs") && (path.ends_with("out") || path.ends_with("err"));
     is_output
-        || ["denied", "disk", "tokens", "stats", "usage", "vm-usage"].iter().any(|name| path.ends_with(name))
+        || ["denied", "requests", "disk", "tokens", "stats", "usage", "vm-usage"]
+            .iter()
+            .any(|name| path.ends_with(name))
         || ["backup", "log", "export"].map(Path::new).contains(&path)
 }
 
@@ -301,7 +303,7 @@ fn every_file_follows_its_format() {
                 let first = if path.starts_with("nodes") { "labels=" } else { "image=" };
                 assert!(text.lines().count() == 1 && text.starts_with(first), "{path:?}: {text}");
             }
-            "err" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
+            "err" | "timed-log" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
             "ctl" | "call" | "new" | "save" | "restore" | "dial" | "apply" | "select" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
@@ -319,7 +321,7 @@ fn every_file_follows_its_format() {
             "schema" if path == Path::new("schema") => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "screen" | "vnc" => assert_eq!(text, "", "it has no display"),
-            "awake" | "leaks" | "lost" | "owners" => assert_eq!(text, ""),
+            "awake" | "last-output" | "leaks" | "lost" | "owners" | "requests" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "no routes are configured"),
             "disk" => assert_eq!(text, "", "a simulated vm has no disk"),
