@@ -87,15 +87,19 @@ pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), 
 async fn prune(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     let before: Vec<Image> = client.list("images").await?;
     let updated = BTreeSet::from_iter(before.iter().filter_map(|image| image.replaced_by.clone()));
+    let mut outcome = Ok(());
     for name in if names.is_empty() { updated } else { names.iter().cloned().collect() } {
         match client.write(&format!("{}/ctl", directory(&name)?), "prune\n").await {
             Err(error) if names.is_empty() && error.code() == Some(Code::Denied) => {}
-            other => other?,
+            Err(error) if outcome.is_ok() => outcome = Err(error),
+            _ => {}
         }
     }
+    // What was deleted is named even if another image was refused.
     let after: Vec<Image> = client.list("images").await?;
     let is_gone = |old: &&Image| old.replaced_by.is_some() && after.iter().all(|image| image.id != old.id);
-    before.iter().filter(is_gone).try_for_each(|image| print(format!("{}\n", image.name).as_bytes()))
+    before.iter().filter(is_gone).try_for_each(|image| print(format!("{}\n", image.name).as_bytes()))?;
+    Ok(outcome?)
 }
 
 fn directory(name: &str) -> Result<String, Failure> {
