@@ -8,8 +8,8 @@ use blixard_command::output::{print, stdout_closed};
 use blixard_ninep::linux::open;
 use blixard_text::time::{self, rfc3339};
 use blixard_text::{Code, duration, escaped};
+use blixard_util::clock::system_millis;
 use std::io::{self, IsTerminal};
-use std::time::UNIX_EPOCH;
 
 pub(crate) async fn run(client: &Cluster, logs: &Logs) -> Result<(), Failure> {
     let vm = client.vm(&logs.job).view().await?;
@@ -56,7 +56,7 @@ impl Output {
     fn print_with_times(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
             if !self.is_within_line {
-                print(format!("{} ", rfc3339(now_ms())).as_bytes())?;
+                print(format!("{} ", rfc3339(system_millis().unwrap_or(0))).as_bytes())?;
             }
             self.print(line)?;
         }
@@ -87,14 +87,10 @@ pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
     if let Ok(ago_ms) = duration::parse(text)
         && !text.contains(':')
     {
-        return Ok(now_ms().saturating_sub(ago_ms));
+        return Ok(system_millis().unwrap_or(0).saturating_sub(ago_ms));
     }
-    time::parse(text, now_ms())
+    time::parse(text, system_millis().unwrap_or(0))
         .map_err(|_| "expected a duration such as 10m, or a time with a zone such as 2026-12-24T18:00:00Z".to_owned())
-}
-
-fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(crate) fn last_lines(text: &[u8], count: usize) -> &[u8] {

@@ -2,9 +2,9 @@
 
 use std::io;
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 use blixard_guest::usage::{FILE_SYSTEMS_MAX, FileSystemUsage, GuestUsage, plain_path};
+use blixard_util::clock::system_millis;
 use blixard_util::mountinfo::{self, Mount};
 
 use crate::container::CHANGES_DIR;
@@ -18,7 +18,7 @@ pub(super) fn measure() -> io::Result<GuestUsage> {
         file_systems.extend(uncovered.find_map(|mount| measure_one(&mount.point)));
     }
     file_systems.truncate(FILE_SYSTEMS_MAX);
-    let clock_ms = UNIX_EPOCH.elapsed().map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
+    let clock_ms = system_millis().unwrap_or(0);
     Ok(GuestUsage { clock_ms, file_systems })
 }
 
