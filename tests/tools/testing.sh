@@ -13,7 +13,8 @@ SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::sys
     | test(a_busy_guest_migrates_ten_times) | test(forks_share_a_past) | test(the_commands_of_the_how_tos_work)
     | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/)
     | test(a_boot_gets_the_nodes_agent) | test(a_guest_on_ceph_fails_over) | test(a_vm_keeps_its_names_and_its_key)
-    | test(container_images_run_as_jobs_and_vms) | test(three_disks_keep_their_bytes))'
+    | test(container_images_run_as_jobs_and_vms) | test(three_disks_keep_their_bytes)
+    | test(a_plan_saves_prunes_copies) | test(a_service_is_stopped_changed) | test(a_shared_directory_serves_two))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 
