@@ -97,9 +97,9 @@ pub(super) async fn start(
         sockets,
     });
     start_vital(supervisor, "gateway", &ingress, Ingress::run_gateway)?;
-    start_once(supervisor, "ingress-ports", {
-        let ingress = ingress.clone();
-        move |stop| async move { drop(stop.run_until_cancelled(ingress.wait_for_ports(&unavailable)).await) }
+    let waiting = ingress.clone();
+    start_once(supervisor, "ingress-ports", move |stop| async move {
+        stop.run_until_cancelled(waiting.wait_for_ports(&unavailable)).await;
     })?;
     start_vital(supervisor, "ingress", &ingress, Ingress::answer_all)?;
     start_vital(supervisor, "certificates", &ingress, Ingress::keep_certificates)

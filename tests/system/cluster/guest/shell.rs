@@ -87,6 +87,7 @@ fn inject(lab: &Lab, nodes: &mut [Node], failpoint: &mut Option<Failpoint>, requ
     let index = |name| NAMES.iter().position(|known| *known == name).unwrap();
     match Vec::from_iter(request.split(' '))[..] {
         ["kill", node] => nodes[index(node)].kill(),
+        ["stop", node] => nodes[index(node)].stop(),
         ["start", node, ref arguments @ ..] => nodes[index(node)].start(arguments),
         ["hold", node, name] => *failpoint = Some(Failpoint::set(nodes[index(node)].data(), name)),
         ["await"] => wait_for("the failpoint", || failpoint.as_mut().unwrap().is_reached()),
