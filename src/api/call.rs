@@ -18,6 +18,7 @@ pub const WARNED_ATTRIBUTES: &[&str] = &[
     "http",
     "public",
     "host",
+    "cors",
     "idle",
 ];
 

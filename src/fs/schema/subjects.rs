@@ -7,7 +7,7 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "Container", "cmd argv entrypoint user workdir pid1 mount file force"),
     ("vms", "Environment", "env secret"),
     ("vms", "Network", "pool ip mac nic-bandwidth nic publish allow egress"),
-    ("vms", "Web", "http public host idle reserve"),
+    ("vms", "Web", "http public host cors idle reserve"),
     ("vms", "Storage", "storage volume cdrom iops bandwidth snapshot-every snapshot-keep"),
     ("vms", "Hardware", "display firmware secure-boot tpm boot-order disk-bus nic-model cpu-model hardware ejected"),
     ("vms", "Placement", "node ha arch labels affinity anti-affinity place priority"),

@@ -26,7 +26,8 @@ export function Network({ object, vm }) {
     card(title, [el("p.prose.muted", explanation), rules], vmVerbs(vm, [{ verb: "set", only }]));
   return [
     el(".halves",
-      section("Web", ["http", "public", "idle", "host"], webText(vm, ports), vm.url && el("p.prose", webLink(vm.url))),
+      section("Web", ["http", "public", "idle", "host", "cors"],
+        webText(vm, ports), vm.url && el("p.prose", webLink(vm.url))),
       section("Published ports", ["publish"],
         vm.publish ? "Its host forwards these ports, as HOST:GUEST." : "Its host forwards no port to it.",
         ruleList(vm.publish)),

@@ -42,6 +42,7 @@ fn item(doc: &AttributeDoc, index: usize) -> (String, &'static str) {
         "LABEL,..." => (format!("rack:{number}"), ","),
         "USER,..." | "NAME,..." => (format!("user-{number}"), ","),
         "HOST,..." => (format!("h{number}.example"), ","),
+        "ORIGIN,..." => (format!("https://h{number}.example"), ","),
         "JOB,..." | "PORT,..." => (number.to_string(), ","),
         "VARIABLES" => (format!("A{number}=a b"), "\n"),
         "VARIABLE:NAME[:file]" => (format!("S{number}:token"), ""),

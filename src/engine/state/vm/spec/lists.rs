@@ -73,6 +73,7 @@ const LISTS: &[List] = &[
     list!("after", service.after, Kind::Ordered),
     list!("http", serving.http, Kind::Ordered),
     list!("host", serving.hosts, Kind::Ordered),
+    list!("cors", serving.cors, Kind::Ordered),
 ];
 
 impl SpecChanges {

@@ -2,9 +2,10 @@
 
 use crate::attr_table::spec_and_changes;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word, check_count};
-use crate::ingress::parse_host;
+use crate::ingress::{parse_host, parse_origin};
 use crate::support::rare::shared_default;
 use blixard_text::{Refusal, comma_list};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
@@ -16,6 +17,8 @@ pub(super) const IDLE_MS: RangeInclusive<u64> = 0..=30 * 86_400_000;
 const IDLE_MS_MIN: u64 = 10_000;
 const PORTS_MAX: usize = 16;
 const HOSTS_MAX: usize = 8;
+/// The daemon sends the whole list to the gateway with each decision about a visitor.
+const ORIGINS_MAX: usize = 8;
 
 spec_and_changes! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,9 @@ spec_and_changes! {
         /// 0 is never.
         pub idle_ms: Option<u64> = None => Option<u64>,
         pub reserve: Option<bool> = None => Option<bool>,
+        /// The origins whose pages may call its names.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub cors: Vec<String> = Vec::new() => Option<Vec<String>>,
     }
 
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,5 +109,29 @@ impl Syntax<Vec<String>> for Hosts {
 
     fn json(&self, hosts: &Vec<String>) -> Value {
         hosts.as_slice().into()
+    }
+}
+
+pub(super) struct Origins;
+
+impl Syntax<Vec<String>> for Origins {
+    fn form(&self) -> Form {
+        Form::list("ORIGIN,...", ORIGINS_MAX)
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
+        word.parse_with(|text| comma_list::parse(text, parse_origin))
+    }
+
+    fn check(&self, name: &str, origins: &Vec<String>) -> Result<(), Refusal> {
+        check_count(name, origins.len(), ORIGINS_MAX)
+    }
+
+    fn print(&self, origins: &Vec<String>, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(origins, ",")
+    }
+
+    fn json(&self, origins: &Vec<String>) -> Value {
+        origins.as_slice().into()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
-use super::serving::{Hosts, IDLE_MS, Ports};
+use super::serving::{Hosts, IDLE_MS, Origins, Ports};
 use super::syntax::{
     CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, ZeroIsOff,
 };
@@ -428,6 +428,10 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .json_key("files")
     .at_next_start()
     .private(),
+    // Copies keep it, because a copy is private, and a listed origin needs a token that may use it.
+    row("cors", settable!(serving.cors, Origins), "origins whose pages may call its names; private ones with a token")
+        .since(RULES_CALLS)
+        .dropped_by(TRIALS),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -58,7 +58,7 @@ fn each_heir_gets_its_attributes() {
         ("--G--N-", "users expires expire-volumes public host"),
         ("CF-R-N-", "tags"),
         ("CFGRT--", "secret"),
-        ("CFGR-N-", "restart ha affinity anti-affinity on-unhealthy snapshot-every nic after tree http idle"),
+        ("CFGR-N-", "restart ha affinity anti-affinity on-unhealthy snapshot-every nic after tree http idle cors"),
         (
             "CFGRTN-",
             "image cpus memory disk grace place firmware cdrom ssh-key check check-every check-timeout check-grace \
