@@ -23,18 +23,21 @@ async function redeemLoginCode() {
   return logIn(code).then(() => undefined, messageOf);
 }
 
-/** Sends a browser that has come from a VM's private name back there, with a pass. @param {URLSearchParams} given */
-async function returnToName(given) {
+/** Sends a browser that has come from a VM's private name back there, with a pass. @param {string} request */
+async function returnToName(request) {
+  // The fragment of the name's URL comes last, and is not encoded.
+  const [parameters, ...fragment] = request.split("#");
+  const given = new URLSearchParams(parameters);
   // Anyone can make such a link, so its values must stay single words.
   const [host, port, browser, back] = ["visit", "port", "browser", "back"].map((key) =>
     (given.get(key) ?? "").replace(/[^\w.-]/g, ""));
   try {
     const url = await execute({ path: "login", line: `visit host=${host} port=${port} browser=${browser}` });
-    location.replace(`${url.trim()}&back=${back}`);
+    location.replace([`${url.trim()}&back=${back}`, ...fragment].join("#"));
     return null;
   } catch (error) {
     // The link from `blixard dashboard` opens another tab.
-    addEventListener("focus", () => returnToName(given), { once: true });
+    addEventListener("focus", () => returnToName(request), { once: true });
     return h(LoginPage, { reason: isLoggedOut.value ? `Log in to open ${host}.` : messageOf(error) });
   }
 }
@@ -55,7 +58,7 @@ async function start() {
     return h(commandLineRequest() ? CommandLinePage : LoginPage, { reason: messageOf(error) });
   }
   if (commandLineRequest()) return h(CommandLinePage, null);
-  if (location.hash.startsWith("#visit=")) return returnToName(new URLSearchParams(location.hash.slice(1)));
+  if (location.hash.startsWith("#visit=")) return returnToName(location.hash.slice(1));
   const loginError = await redeemLoginCode();
   try {
     await Promise.all([read("me"), connect()]);

@@ -85,17 +85,27 @@ fn time_left(server: &Server, Pass { grant, expires_ms, logouts }: &Pass) -> Dur
     own.min(server.time_left(&grant.credential).unwrap_or(own))
 }
 
+fn cors_of(server: &Server, site: Option<Site>) -> Vec<String> {
+    let state = server.state();
+    let vm = site.and_then(|site| state.vms.get(site.vm));
+    vm.map(|vm| vm.spec.serving.cors.clone()).unwrap_or_default()
+}
+
 /// The decision about a visitor.
 pub struct Admission {
     pub verdict: Verdict,
     pub site: Option<Site>,
     host: String,
     pass: Option<Pass>,
+    /// None for a browser's cookie, which no other origin can use. A change of `cors=` therefore cuts no such visit.
+    cors: Option<Vec<String>>,
 }
 
 impl Admission {
     pub async fn of(server: &Server, Visitor { host, proof }: Visitor) -> Admission {
         let site = server.state().site(&host);
+        let has_cookie = matches!(proof, Some(Proof::Pass { .. }));
+        let cors = (!has_cookie).then(|| cors_of(server, site));
         let pass = match proof.zip(site) {
             Some((Proof::Token { user_id, sha256 }, _)) => {
                 Some(Pass { grant: Grant::of_token(user_id, sha256), expires_ms: u64::MAX, logouts: None })
@@ -105,20 +115,22 @@ impl Admission {
             }
             None => None,
         };
-        Admission { verdict: judge(server, site, pass.as_ref()), site, host, pass }
+        Admission { verdict: judge(server, site, pass.as_ref()), site, host, pass, cors }
     }
 
     pub fn decision(&self) -> Decision {
         let target = self.site.map(|site| Target { vm: site.vm.0, port: site.port });
-        Decision { verdict: self.verdict.clone(), target }
+        Decision { verdict: self.verdict.clone(), target, cors: self.cors.clone().unwrap_or_default() }
     }
 
-    /// Resolves when the name leads elsewhere, or the verdict has changed.
+    /// Resolves when the name leads elsewhere, or the verdict or `cors=` has changed.
     pub async fn outdated(&self, server: &Server) {
         let target = |site: Site| (site.vm, site.port);
         let has_changed = || {
             let site = server.state().site(&self.host);
-            site.map(target) != self.site.map(target) || judge(server, site, self.pass.as_ref()) != self.verdict
+            site.map(target) != self.site.map(target)
+                || judge(server, site, self.pass.as_ref()) != self.verdict
+                || self.cors.as_ref().is_some_and(|cors| *cors != cors_of(server, site))
         };
         let left = match (&self.verdict, &self.pass) {
             (Verdict::Admitted { user: Some(_) }, Some(pass)) => time_left(server, pass),

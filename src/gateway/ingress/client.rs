@@ -1,16 +1,17 @@
 //! The requests of one client's connection.
+//!
+//! They may be for several names and from several users, because browsers and proxies share connections. Each request
+//! is admitted by itself.
 
 use super::daemon::Visit;
 use super::headers::{self, Origin};
 use super::protocol::{LOGIN_PATH, Obstacle, Verdict, Visitor};
 use super::request_log::Entry;
 use super::upstream::{self, Failure};
-use super::{Ingress, login};
+use super::{Ingress, cors, login};
 use crate::proxy::{Dialect, Request, Response, STREAMS_MAX, Scope, Session, page};
 use crate::socket::Stream;
 use blixard_text::host::HTTPS_PORT;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use hyper::StatusCode;
 use std::io;
 use std::net::IpAddr;
@@ -18,16 +19,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{Semaphore, watch};
 
-/// A proxy may send the requests of several users over one connection.
-const VISITS_MAX: usize = 64;
-
 pub(super) struct Client {
     ingress: Arc<Ingress>,
     address: IpAddr,
     tls_name: Option<String>,
     scope: Scope,
-    /// The connection ends with the first of them.
-    visits: watch::Sender<Vec<Arc<Visit>>>,
+    /// The visit that has upgraded the connection, and with which that ends.
+    upgraded_by: watch::Sender<Option<Arc<Visit>>>,
 }
 
 impl Client {
@@ -40,29 +38,29 @@ impl Client {
     ) -> io::Result<()> {
         // A stream's task may outlast it for a moment.
         let session = Session::new(Arc::new(Semaphore::new(2 * STREAMS_MAX as usize)));
-        let client =
-            Arc::new(Client { ingress, address, tls_name, scope: session.scope(), visits: watch::Sender::default() });
-        let close_for_drain = async {
-            client.ingress.draining().await;
+        let upgraded_by = watch::Sender::default();
+        let client = Arc::new(Client { ingress, address, tls_name, scope: session.scope(), upgraded_by });
+        let ask_to_reconnect = async {
+            tokio::select! {
+                () = client.ingress.draining() => {}
+                // One guest must not hold up the client's requests to other names.
+                () = session.stalled() => {}
+            }
             session.close_gracefully();
             std::future::pending().await
         };
         tokio::select! {
             served = session.serve(stream, dialect, |request| client.clone().handle(request)) => served,
-            never = close_for_drain => never,
-            () = client.revoked() => Ok(()),
+            never = ask_to_reconnect => never,
+            () = client.upgrade_revoked() => Ok(()),
         }
     }
 
-    async fn revoked(&self) {
-        let mut changes = self.visits.subscribe();
-        loop {
-            let visits = changes.borrow_and_update().clone();
-            let mut ends = FuturesUnordered::from_iter(visits.iter().map(|visit| visit.revoked()));
-            tokio::select! {
-                Some(()) = ends.next() => return,
-                _ = changes.changed() => {}
-            }
+    async fn upgrade_revoked(&self) {
+        let _sender_is_alive = self.upgraded_by.subscribe().wait_for(Option::is_some).await.is_ok();
+        let visit = self.upgraded_by.borrow().clone();
+        if let Some(visit) = visit {
+            visit.revoked().await;
         }
     }
 
@@ -70,10 +68,6 @@ impl Client {
         let Some(origin) = Origin::of(&request, self.tls_name.is_some()) else {
             return Ok(page(StatusCode::BAD_REQUEST, "The request must name one VM's host."));
         };
-        if self.tls_name.as_ref().is_some_and(|name| *name != origin.host) {
-            // A browser then opens another connection, so that two VMs never share one.
-            return Ok(page(StatusCode::MISDIRECTED_REQUEST, "This connection is for another name."));
-        }
         let is_local = self.address.is_loopback() && origin.host.ends_with(".localhost");
         if !origin.is_tls && !is_local {
             let port = Some(self.ingress.https_port.load(Ordering::Relaxed)).filter(|port| *port != HTTPS_PORT);
@@ -91,10 +85,23 @@ impl Client {
             return Ok(page(StatusCode::SERVICE_UNAVAILABLE, "This node is not available now."));
         };
         let Some(target) = visit.decision.target else {
-            return Ok(page(StatusCode::NOT_FOUND, "No VM has this name."));
+            // The client has taken this node for the server of a second name. With 421, it resolves that name anew.
+            let is_misdirected = self.tls_name.as_ref().is_some_and(|name| *name != origin.host);
+            let status = if is_misdirected { StatusCode::MISDIRECTED_REQUEST } else { StatusCode::NOT_FOUND };
+            return Ok(page(status, "No VM has this name."));
         };
         let mut entry = self.ingress.log.begin(target.vm, self.address, &origin.host, &request);
-        let response = self.admit(&visit, &origin, is_foreign, request, &mut entry).await;
+        let listed_origin = cors::listed_origin(&visit.decision.cors, &request);
+        let mut response = if listed_origin.is_some() && cors::is_preflight(&request) {
+            Ok(cors::answer_preflight(&request))
+        } else {
+            self.admit(&visit, &origin, is_foreign, request, &mut entry).await
+        };
+        if let Ok(response) = &mut response
+            && !visit.decision.cors.is_empty()
+        {
+            cors::share(response, listed_origin);
+        }
         entry.finish(response)
     }
 
@@ -114,20 +121,27 @@ impl Client {
                 entry.fail("the user may not use this VM");
                 return login::forbid(origin, user);
             }
-            Verdict::NeedsLogin if is_foreign => {
-                entry.fail("the request is from a page of another origin");
-                return Ok(page(StatusCode::FORBIDDEN, "A page of another origin may not use a private name."));
-            }
+            Verdict::NeedsLogin if is_foreign => return refuse_other_origin(visit, origin, &request, entry),
             Verdict::NeedsLogin => {
                 entry.fail("the request has no valid login or token");
                 return login::begin(&self.ingress.daemon, origin, &request, self.address).await;
             }
         };
         entry.set_user(user);
-        self.follow(visit)?;
         headers::prepare_request(&mut request, origin, self.address, user)?;
-        match upstream::send(&self.ingress, visit, &self.scope, request).await {
+        let sent = tokio::select! {
+            biased;
+            () = visit.revoked() => {
+                entry.fail("the visitor's admission ended before the response");
+                return Ok(page(StatusCode::SERVICE_UNAVAILABLE, "The access to this name has changed. Try again."));
+            }
+            sent = upstream::send(&self.ingress, visit, &self.scope, request) => sent,
+        };
+        match sent {
             Ok(mut response) => {
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    self.upgraded_by.send_replace(Some(visit.clone()));
+                }
                 headers::prepare_response(&mut response, user.is_some());
                 Ok(response)
             }
@@ -141,15 +155,20 @@ impl Client {
             }
         }
     }
+}
 
-    fn follow(&self, visit: &Arc<Visit>) -> io::Result<()> {
-        if self.visits.borrow().iter().any(|known| Arc::ptr_eq(known, visit)) {
-            return Ok(());
-        }
-        if self.visits.borrow().len() >= VISITS_MAX {
-            return Err(io::ErrorKind::QuotaExceeded.into());
-        }
-        self.visits.send_modify(|visits| visits.push(visit.clone()));
-        Ok(())
+fn refuse_other_origin(visit: &Visit, origin: &Origin, request: &Request, entry: &mut Entry) -> io::Result<Response> {
+    if headers::is_worker_navigation(request) {
+        entry.fail("a service worker has passed on a link or a frame of another origin; only a tab opens it again");
+        return login::reopen(origin, request);
     }
+    let (cause, text) = if cors::listed_origin(&visit.decision.cors, request).is_some() {
+        ("the request is from an origin in cors=, but has no token", "A page of another origin must send a token.")
+    } else if cors::is_preflight(request) {
+        ("the preflight is from an origin that is not in cors=", "This origin is not in the VM's cors=.")
+    } else {
+        ("the request is from a page of another origin", "A page of another origin may not use a private name.")
+    };
+    entry.fail(cause);
+    Ok(page(StatusCode::FORBIDDEN, text))
 }

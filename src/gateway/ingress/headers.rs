@@ -1,6 +1,7 @@
 //! Reads a client's credentials from a request, and rewrites what passes between the client and a guest. Pure.
 
 use super::protocol::Proof;
+use crate::proxy::upgrade::Protocols;
 use crate::proxy::{self, Request, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,6 +24,8 @@ const TOKEN_HEADER: &str = "blixard-token";
 /// The beginnings of the headers that a guest may trust, or must not see.
 const RESERVED_HEADERS: [&str; 5] = ["x-blixard-", "blixard-", "x-forwarded-", "forwarded", "x-real-ip"];
 const HOP_HEADERS: [&str; 6] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade", "expect"];
+/// `Connection` must not remove these.
+const FRAMING_HEADERS: [&str; 3] = ["content-length", "transfer-encoding", "upgrade"];
 const PASS_BYTES_MAX: usize = 1_024;
 
 /// Where a client has sent its request.
@@ -89,6 +92,12 @@ pub(super) fn is_navigation(request: &Request) -> bool {
     request.method() == Method::GET && request.headers().get("sec-fetch-dest").is_some_and(|kind| kind == "document")
 }
 
+/// True if a service worker passes on a navigation. The browser then does not say whether that is of a tab or a frame.
+pub(super) fn is_worker_navigation(request: &Request) -> bool {
+    let has = |name: &str, wanted: &str| request.headers().get(name).is_some_and(|value| value == wanted);
+    request.method() == Method::GET && has("sec-fetch-mode", "navigate") && has("sec-fetch-dest", "empty")
+}
+
 /// All VMs are one site, so a browser adds the cookies of one to the requests of another's page.
 pub(super) fn is_from_other_origin(request: &Request, own: &Origin) -> bool {
     match (request.headers().get("sec-fetch-site"), request.headers().get(header::ORIGIN)) {
@@ -138,20 +147,25 @@ pub(super) fn prepare_request(
     *request.uri_mut() = target(request).parse().map_err(io::Error::other)?;
     *request.version_mut() = Version::HTTP_11;
     let headers = request.headers_mut();
-    let is_websocket = proxy::is_websocket(headers);
+    let is_upgrade = Protocols::of(headers).is_some();
+    let takes_trailers = items(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case("trailers"));
+    remove_connection_options(headers);
     // HTTP/2 has a header for each cookie.
     let cookie = Vec::from_iter(cookies(headers).filter(|pair| !is_own_cookie(pair))).join(&b"; "[..]);
     remove_where(headers, |name, value| match name {
         "cookie" => true,
         "authorization" | "proxy-authorization" => token_in(value).is_some(),
+        "upgrade" => !is_upgrade,
+        // hyper passes only the trailers that this announces, and some servers merge them into the headers.
+        "trailer" => !announces_plain_trailers(value),
         _ => is_reserved(name) || HOP_HEADERS.contains(&name),
     });
     let (authority, client) = (origin.authority(), client.to_string());
     let added: [(&str, &[u8]); 8] = [
         ("host", authority.as_bytes()),
         ("cookie", &cookie),
-        ("connection", if is_websocket { b"Upgrade" } else { b"" }),
-        ("upgrade", if is_websocket { b"websocket" } else { b"" }),
+        ("connection", if is_upgrade { b"Upgrade" } else { b"" }),
+        ("te", if takes_trailers { b"trailers" } else { b"" }),
         ("x-forwarded-for", client.as_bytes()),
         ("x-forwarded-host", authority.as_bytes()),
         ("x-forwarded-proto", origin.scheme().as_bytes()),
@@ -161,6 +175,28 @@ pub(super) fn prepare_request(
         headers.insert(name, HeaderValue::from_bytes(value).map_err(io::Error::other)?);
     }
     Ok(())
+}
+
+/// The items of a header that is a list.
+fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}
+
+/// The headers that `Connection` names are only for the gateway.
+fn remove_connection_options(headers: &mut HeaderMap) {
+    let present = items(headers, header::CONNECTION).filter(|name| headers.contains_key(*name));
+    for name in Vec::from_iter(present.map(str::to_ascii_lowercase)) {
+        if !FRAMING_HEADERS.contains(&name.as_str()) {
+            headers.remove(name);
+        }
+    }
+}
+
+fn announces_plain_trailers(value: &HeaderValue) -> bool {
+    let Ok(names) = value.to_str() else { return false };
+    let is_credential = |name: &str| ["cookie", "authorization", "proxy-authorization"].contains(&name);
+    !names.to_ascii_lowercase().split(',').map(str::trim).any(|name| is_reserved(name) || is_credential(name))
 }
 
 /// CGI and its heirs do not tell `-` from other punctuation.
@@ -174,6 +210,7 @@ pub(super) fn prepare_response(response: &mut Response, is_for_user: bool) {
     let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
+    remove_connection_options(headers);
     remove_where(headers, |name, value| match name {
         "set-cookie" => is_own_cookie(value.as_bytes()),
         "content-length" | "transfer-encoding" => is_chunked,
@@ -227,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_guest_gets_its_own_credentials_and_no_forged_identity() {
-        for name in ["x-blixard-user", "X_Blixard.User", "x-forwarded-for", "forwarded", "connection"] {
+        for name in ["x-blixard-user", "X_Blixard.User", "x-forwarded-for", "forwarded", "connection", "trailer"] {
             assert_eq!(seen_by_guest(&[(name, "x-forwarded-for")]), seen_by_guest(&[]));
         }
         let seen = seen_by_guest(&[
@@ -248,6 +285,8 @@ mod tests {
             is_from_other_origin(&request, &origin)
         };
         assert!(is_foreign(&[("sec-fetch-site", "same-site"), ("sec-fetch-dest", "iframe")]));
+        let by_worker = [("sec-fetch-site", "same-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "empty")];
+        assert!(is_foreign(&by_worker));
         assert!(is_foreign(&[("origin", "https://b.example:8443")]));
         assert!(!is_foreign(&[("origin", "https://a.example:8443")]));
         assert!(!is_foreign(&[("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")]));

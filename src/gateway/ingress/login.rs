@@ -5,14 +5,15 @@
 
 use super::daemon::Daemon;
 use super::headers::{self, BROWSER_COOKIE, Origin, PASS_COOKIE};
-use super::protocol::{Verdict, Visitor};
-use crate::proxy::{Request, Response, page};
+use super::protocol::{LOGIN_PATH, Verdict, Visitor};
+use crate::proxy::{Request, Response, page, plain};
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use blixard_text::hex;
 use hyper::StatusCode;
 use hyper::header::{self, HeaderName};
 use rustix::rand::{GetRandomFlags, getrandom};
+use sha2::{Digest, Sha256};
 use std::io;
 
 const SEND_TOKEN: &str =
@@ -20,6 +21,8 @@ const SEND_TOKEN: &str =
 const NO_DASHBOARD: &str = "This name is private, and you can reach no dashboard to log in at; see [http] listen.";
 /// After a login, a browser that asked for a longer URL gets the root.
 const TARGET_BYTES_MAX: usize = 2_048;
+/// Only the browser knows the fragment of its URL.
+const FOLLOW_LINK: &str = "location.replace(document.links[0].href + location.hash)";
 
 /// Answers a request that has no valid proof.
 pub(super) async fn begin(
@@ -28,7 +31,7 @@ pub(super) async fn begin(
     request: &Request,
     client: std::net::IpAddr,
 ) -> io::Result<Response> {
-    if !headers::is_navigation(request) {
+    if !headers::is_navigation(request) && !headers::is_worker_navigation(request) {
         // git sends a password only after a challenge for Basic, at which a browser would open a dialog.
         let is_browser =
             request.headers().contains_key("sec-fetch-site") || request.headers().contains_key(header::ORIGIN);
@@ -47,17 +50,46 @@ pub(super) async fn begin(
             hex(random)
         }
     };
-    let target = Some(headers::target(request)).filter(|target| target.len() <= TARGET_BYTES_MAX).unwrap_or("/");
-    let back = URL_SAFE_NO_PAD.encode(target);
+    let back = way_back(request);
     let (host, port, browser) = (&origin.host, origin.effective_port(), headers::browser_id(&secret));
-    let location = format!("{dashboard}/#visit={host}&port={port}&browser={browser}&back={back}");
-    with_cookie(redirect(StatusCode::FOUND, &location)?, origin, BROWSER_COOKIE, &secret)
+    let url = format!("{dashboard}/#visit={host}&port={port}&browser={browser}&back={back}&fragment=");
+    with_cookie(forward_tab(&url)?, origin, BROWSER_COOKIE, &secret)
 }
 
-/// Turns the pass in the query into a cookie.
+/// Answers a navigation from another origin that may be that of a frame. A tab repeats it from the name's own origin,
+/// and so with its cookie.
+pub(super) fn reopen(origin: &Origin, request: &Request) -> io::Result<Response> {
+    // A link to the same URL with a fragment would load nothing.
+    forward_tab(&format!("{origin}{LOGIN_PATH}?back={}", way_back(request)))
+}
+
+fn way_back(request: &Request) -> String {
+    let target = headers::target(request);
+    URL_SAFE_NO_PAD.encode(if target.len() <= TARGET_BYTES_MAX { target } else { "/" })
+}
+
+/// A page that goes on to this URL, with the current fragment appended. In a frame, the browser does not load it.
+fn forward_tab(url: &str) -> io::Result<Response> {
+    let link = url.replace('&', "&amp;").replace('"', "&quot;");
+    let html = format!(
+        "<!doctype html><title>Log in</title><a href=\"{link}\">Continue to log in</a><script>{FOLLOW_LINK}</script>\n"
+    );
+    let script_hash = STANDARD.encode(Sha256::digest(FOLLOW_LINK));
+    let policy = format!("default-src 'none'; script-src 'sha256-{script_hash}'; frame-ancestors 'none'");
+    let response = with_header(plain(StatusCode::UNAUTHORIZED, html), header::WWW_AUTHENTICATE, "Bearer")?;
+    let response = with_header(response, header::CONTENT_TYPE, "text/html; charset=utf-8")?;
+    with_header(response, header::CONTENT_SECURITY_POLICY, &policy)
+}
+
+/// Turns the pass in the query into a cookie. The redirect has no fragment, so the browser keeps its own.
 pub(super) async fn finish(daemon: &Daemon, origin: &Origin, request: &Request) -> io::Result<Response> {
     let parameter = |prefix: &str| request.uri().query()?.split('&').find_map(|pair| pair.strip_prefix(prefix));
-    let pass = parameter("pass=").unwrap_or_default();
+    let back = URL_SAFE_NO_PAD.decode(parameter("back=").unwrap_or_default()).unwrap_or_default();
+    // Anything else could change the host.
+    let target = str::from_utf8(&back).ok().filter(|target| target.starts_with('/')).unwrap_or("/");
+    let onward = redirect(StatusCode::FOUND, &format!("{origin}{target}"))?;
+    // It comes from `reopen`, and the browser has its cookie already, or will be sent to the login.
+    let Some(pass) = parameter("pass=") else { return Ok(onward) };
     let visitor = Visitor { host: origin.host.clone(), proof: headers::pass_proof(request.headers(), origin, pass) };
     if !matches!(daemon.visit(visitor).await?.decision.verdict, Verdict::Admitted { user: Some(_) }) {
         return Ok(page(
@@ -65,10 +97,7 @@ pub(super) async fn finish(daemon: &Daemon, origin: &Origin, request: &Request) 
             format!("The login has failed. Allow cookies, and open {origin} again."),
         ));
     }
-    let back = URL_SAFE_NO_PAD.decode(parameter("back=").unwrap_or_default()).unwrap_or_default();
-    // Anything else could change the host.
-    let target = str::from_utf8(&back).ok().filter(|target| target.starts_with('/')).unwrap_or("/");
-    with_cookie(redirect(StatusCode::FOUND, &format!("{origin}{target}"))?, origin, PASS_COOKIE, pass)
+    with_cookie(onward, origin, PASS_COOKIE, pass)
 }
 
 /// It also clears the pass, so that the browser can come back as another user.

@@ -3,6 +3,7 @@
 //! The daemon decides who may enter, and supplies the connections to guests, wherever those run.
 
 mod client;
+mod cors;
 mod daemon;
 mod guest_stream;
 mod headers;

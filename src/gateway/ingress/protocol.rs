@@ -48,6 +48,9 @@ pub struct Decision {
     pub verdict: Verdict,
     /// None for an unknown name.
     pub target: Option<Target>,
+    /// The origins in the VM's `cors=`.
+    #[serde(default)]
+    pub cors: Vec<String>,
 }
 
 /// Where a name leads.

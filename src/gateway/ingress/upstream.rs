@@ -5,9 +5,11 @@ use super::daemon::Visit;
 use super::protocol::Obstacle;
 use super::request_log::with_causes;
 use crate::proxy::{Body, Request, Response, Scope, Upstream};
+use crate::socket::Stream;
 use hyper::body::Body as _;
 use hyper::rt::Executor;
 use std::io;
+use std::sync::Arc;
 
 pub(super) struct Failure {
     /// What the visitor is told.
@@ -33,7 +35,7 @@ impl Failure {
 /// A request that is safe to repeat gets a second try, which carries it across a migration or a daemon's restart.
 pub(super) async fn send(
     ingress: &Ingress,
-    visit: &Visit,
+    visit: &Arc<Visit>,
     client: &Scope,
     mut request: Request,
 ) -> Result<Response, Failure> {
@@ -51,7 +53,7 @@ pub(super) async fn send(
             None => {
                 let connected = ingress.daemon.connect(&visit.visitor).await;
                 let stream = connected.map_err(|obstacle| Failure::to_connect(obstacle, visit))?;
-                Upstream::new(&scope, stream, false).await.map_err(|error| Failure::to_answer(&error))?
+                start(&scope, visit.clone(), stream).await.map_err(|error| Failure::to_answer(&error))?
             }
         };
         match upstream.send(client.clone(), request).await {
@@ -62,4 +64,17 @@ pub(super) async fn send(
             Err(error) => request = spare.take().ok_or_else(|| Failure::to_answer(&error))?,
         }
     }
+}
+
+/// The connection ends with the visit. That cuts its request in both directions, and no other request of the client.
+async fn start(scope: &Scope, visit: Arc<Visit>, guest: Box<dyn Stream>) -> io::Result<Upstream> {
+    let (upstream, connection) = Upstream::http1(guest).await?;
+    scope.execute(async move {
+        tokio::select! {
+            biased;
+            () = visit.revoked() => {}
+            () = connection => {}
+        }
+    });
+    Ok(upstream)
 }

@@ -23,17 +23,19 @@ pub struct Site {
     /// For a visitor with any proof.
     pub with_proof: Verdict,
     pub without_proof: Verdict,
+    pub cors: Vec<String>,
 }
 
 impl Site {
     pub fn public(server: SocketAddr) -> Site {
         let anyone = Verdict::Admitted { user: None };
-        Site { server, with_proof: anyone.clone(), without_proof: anyone }
+        Site { server, with_proof: anyone.clone(), without_proof: anyone, cors: Vec::new() }
     }
 
     /// Admits every proof as that of the user ann.
     pub fn private(server: SocketAddr) -> Site {
-        Site { server, with_proof: Verdict::Admitted { user: Some("ann".into()) }, without_proof: Verdict::NeedsLogin }
+        let with_proof = Verdict::Admitted { user: Some("ann".into()) };
+        Site { server, with_proof, without_proof: Verdict::NeedsLogin, cors: Vec::new() }
     }
 }
 
@@ -59,10 +61,11 @@ impl Cluster {
 
     fn decide(&self, visitor: &Visitor) -> Decision {
         let Some(site) = self.sites.borrow().get(&visitor.host).cloned() else {
-            return Decision { verdict: Verdict::UnknownName, target: None };
+            return Decision { verdict: Verdict::UnknownName, target: None, cors: Vec::new() };
         };
         let verdict = if visitor.proof.is_some() { site.with_proof } else { site.without_proof };
-        Decision { verdict, target: Some(Target { vm: site.server.port().into(), port: site.server.port() }) }
+        let target = Some(Target { vm: site.server.port().into(), port: site.server.port() });
+        Decision { verdict, target, cors: site.cors }
     }
 
     async fn answer(self: Arc<Cluster>, mut call: Call) -> io::Result<()> {

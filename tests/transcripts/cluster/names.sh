@@ -16,10 +16,17 @@ No VM has this name.
 The server in the VM does not answer.
 $ get site.apps.example -H "Blixard-Token: $ANN" -H 'Authorization: own' -H 'X_Blixard_User: root' -H 'X-Forwarded-For: 192.0.2.1'
 Authorization: own; X-Forwarded-For: 10.98.0.1; X-Forwarded-Host: site.apps.example; X-Forwarded-Proto: https; X-Blixard-User: ann;...
-$ curl -s -H Host:site.apps.example 10.98.0.2/a?b; get site.apps.example -H Host:80-1.apps.example "${ann[@]}"
+$ curl -s -H Host:site.apps.example 10.98.0.2/a?b; get site.apps.example -H Host:80-1.apps.example "${ann[@]}"; get site.apps.example -H Host:80-1.apps.example
 See https://site.apps.example/a?b
-This connection is for another name.
+hello
+This name is private. ...
 $ head -c 8M /dev/urandom >$SCRATCH/large; for version in 1.1 2; do get site.apps.example/upload "${ann[@]}" --http$version -T $SCRATCH/large | cmp - <(md5sum <$SCRATCH/large); done
+
+# A change of cors= applies at once, also to a token that the gateway knows.
+$ fails blixard set site cors=81-2.apps.example; blixard set site cors=HTTPS://81-2.apps.example:443/; value vms/site cors
+... give a scheme and a host ...
+https://81-2.apps.example
+$ allowed() { get 80-1.apps.example "${ann[@]}" -H Origin:https://81-2.apps.example -i | grep -i '^access-control-allow-origin: https://81-2'; }; eventually allowed
 
 # A copy is private, and has no name of its source's.
 $ blixard set site public=yes host=shop.example node=; eventually is_issued shop.example; value vms/site url; get shop.example

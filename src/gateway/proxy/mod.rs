@@ -1,19 +1,27 @@
-//! An HTTP proxy for one client's connection. Bodies pass as streams, and websockets as bytes.
+//! An HTTP proxy for one client's connection. Bodies pass as streams, and upgraded connections as bytes.
+
+mod activity;
+mod repair;
+pub(crate) mod upgrade;
+mod upload;
 
 use crate::socket::{BUFFER_BYTES, Stream, relay};
+use activity::Activity;
 use blixard_text::host;
 use blixard_util::task::{TaskKind, TaskSet};
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::Authority;
+use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, StatusCode, Version, client, server};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use repair::Repaired;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -23,6 +31,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
+use upgrade::Protocols;
+use upload::Uploads;
 
 static TASK: TaskKind = TaskKind::new("proxy");
 
@@ -35,10 +45,17 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// For the head of the next request, and so also for an idle connection.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// In one head of HTTP/1. hyper allows 100 by default, and reserves room for all in each message.
+const HEADERS_MAX: usize = 1_000;
 /// The requests in progress on one HTTP/2 connection.
 pub(crate) const STREAMS_MAX: u32 = 100;
 /// What a server may send ahead on one HTTP/2 connection.
 const SERVER_WINDOW_BYTES: u32 = 1 << 20;
+/// How long an HTTP/2 connection may be full without progress before it counts as stalled.
+const STALL_TIME: Duration = Duration::from_secs(3);
+const STALLED_STREAMS_MIN: usize = STREAMS_MAX as usize / 4 * 3;
+/// One stream can take only three quarters of the connection's window.
+const STALLED_UPLOADS_MIN: usize = 2;
 
 pub(crate) type Body = BoxBody<Bytes, hyper::Error>;
 pub(crate) type Request = hyper::Request<Body>;
@@ -61,14 +78,23 @@ pub(crate) struct Session {
     /// Limits the tasks of a group of sessions.
     budget: Arc<Semaphore>,
     /// The client's and the server's side.
-    websocket: Mutex<Option<(OnUpgrade, OnUpgrade)>>,
+    upgraded: Mutex<Option<(OnUpgrade, OnUpgrade)>>,
     is_closing: watch::Sender<bool>,
+    /// The requests of HTTP/2.
+    streams: Activity,
+    uploads: Activity,
 }
 
 impl Session {
     pub(crate) fn new(budget: Arc<Semaphore>) -> Arc<Session> {
-        let tasks = Mutex::new(TaskSet::new(&TASK));
-        Arc::new(Session { tasks, budget, websocket: Mutex::default(), is_closing: watch::Sender::default() })
+        Arc::new(Session {
+            tasks: Mutex::new(TaskSet::new(&TASK)),
+            budget,
+            upgraded: Mutex::default(),
+            is_closing: watch::Sender::default(),
+            streams: Activity::default(),
+            uploads: Activity::default(),
+        })
     }
 
     /// Tells the client to use another connection for further requests. Those that it has sent are served.
@@ -78,6 +104,15 @@ impl Session {
 
     async fn closing(&self) {
         let _never_closed = self.is_closing.subscribe().wait_for(|is_closing| *is_closing).await.is_ok();
+    }
+
+    /// Resolves when requests that make no progress hold most streams of an HTTP/2 connection, or may hold its whole
+    /// window. Further requests on it would then wait for those.
+    pub(crate) async fn stalled(&self) {
+        tokio::select! {
+            () = self.streams.stalled_for(STALLED_STREAMS_MIN, STALL_TIME) => {}
+            () = self.uploads.stalled_for(STALLED_UPLOADS_MIN, STALL_TIME) => {}
+        }
     }
 
     pub(crate) fn scope(self: &Arc<Session>) -> Scope {
@@ -91,43 +126,79 @@ impl Session {
         dialect: Dialect,
         handle: impl Fn(Request) -> F + Send,
     ) -> io::Result<()> {
-        let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
+        let (uploads, discard_rests) = Uploads::new(self.uploads.clone());
+        let handle = move |request: hyper::Request<Incoming>| {
             // Closing an idle connection of HTTP/1 could cross a request, so its next response ends it.
             let is_last = *self.is_closing.borrow() && request.version() != Version::HTTP_2;
-            handle(request.map(BodyExt::boxed))
-                .map_ok(move |response| if is_last { as_last(response) } else { response })
-        });
-        if let Dialect::Http2 { window_bytes } = dialect {
-            let streams = Streams { scope: self.scope(), begun: watch::Sender::default() };
-            let connection = server::conn::http2::Builder::new(streams.clone())
-                .max_concurrent_streams(STREAMS_MAX)
-                .max_header_list_size(HEAD_BYTES_MAX)
-                .max_send_buf_size(BUFFER_BYTES)
-                .initial_connection_window_size(window_bytes)
-                .initial_stream_window_size(window_bytes / 4 * 3)
-                .serve_connection(TokioIo::new(client), service);
-            let mut connection = pin!(connection);
-            // The second round is for a client that ignores the request to close.
-            for limit in [HEAD_TIMEOUT, HANDSHAKE_TIMEOUT] {
-                tokio::select! {
-                    ended = connection.as_mut() => return ended.map_err(io::Error::other),
-                    () = streams.idle_for(limit) => connection.as_mut().graceful_shutdown(),
-                    () = self.closing(), if limit == HEAD_TIMEOUT => connection.as_mut().graceful_shutdown(),
-                }
+            handle(uploads.adopt(request)).map_ok(move |response| if is_last { as_last(response) } else { response })
+        };
+        let serve_requests = async {
+            match dialect {
+                Dialect::Http2 { window_bytes } => self.serve_http2(client, window_bytes, handle).await,
+                _ => self.serve_http1(client, dialect == Dialect::Http1WithHalfClose, handle).await,
             }
-            return Err(io::ErrorKind::TimedOut.into());
+        };
+        tokio::select! {
+            biased;
+            served = serve_requests => served,
+            never = discard_rests.then(|()| std::future::pending()) => never,
         }
+    }
+
+    async fn serve_http1<F: Future<Output = io::Result<Response>> + Send + 'static>(
+        &self,
+        client: Box<dyn Stream>,
+        allows_half_close: bool,
+        handle: impl Fn(hyper::Request<Incoming>) -> F + Send,
+    ) -> io::Result<()> {
+        let client = TokioIo::new(Repaired::new(client, repair::Http1::default()));
         let connection = server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
-            .half_close(dialect == Dialect::Http1WithHalfClose)
+            .half_close(allows_half_close)
             .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX as usize)
+            .max_headers(HEADERS_MAX)
             .preserve_header_case(true)
-            .serve_connection(TokioIo::new(client), service);
+            .serve_connection(client, service_fn(handle));
         connection.with_upgrades().await.map_err(io::Error::other)?;
-        let Some((client, server)) = self.websocket.lock().take() else { return Ok(()) };
+        let Some((client, server)) = self.upgraded.lock().take() else { return Ok(()) };
         let (client, server) = futures::future::try_join(client, server).await.map_err(io::Error::other)?;
         relay(TokioIo::new(client), TokioIo::new(server)).await
+    }
+
+    async fn serve_http2<F: Future<Output = io::Result<Response>> + Send + 'static>(
+        self: &Arc<Session>,
+        client: Box<dyn Stream>,
+        window_bytes: u32,
+        handle: impl Fn(hyper::Request<Incoming>) -> F + Send,
+    ) -> io::Result<()> {
+        let client = TokioIo::new(Repaired::new(client, repair::Http2::default()));
+        let executor = Streams { scope: self.scope(), activity: self.streams.clone() };
+        let handle = move |request: hyper::Request<Incoming>| {
+            let is_upload = !request.body().is_end_stream();
+            let handled = handle(request);
+            async move {
+                let response = handled.await?;
+                io::Result::Ok(if is_upload { upload::gather_refusal(response).await } else { response })
+            }
+        };
+        let connection = server::conn::http2::Builder::new(executor)
+            .max_concurrent_streams(STREAMS_MAX)
+            .max_header_list_size(HEAD_BYTES_MAX)
+            .max_send_buf_size(BUFFER_BYTES)
+            .initial_connection_window_size(window_bytes)
+            .initial_stream_window_size(window_bytes / 4 * 3)
+            .serve_connection(client, service_fn(handle));
+        let mut connection = pin!(connection);
+        // The second round is for a client that ignores the request to close.
+        for limit in [HEAD_TIMEOUT, HANDSHAKE_TIMEOUT] {
+            tokio::select! {
+                ended = connection.as_mut() => return ended.map_err(io::Error::other),
+                () = self.streams.idle_for(limit) => connection.as_mut().graceful_shutdown(),
+                () = self.closing(), if limit == HEAD_TIMEOUT => connection.as_mut().graceful_shutdown(),
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
     }
 }
 
@@ -156,27 +227,12 @@ impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Scope {
 #[derive(Clone)]
 struct Streams {
     scope: Scope,
-    /// Their number so far. Each that is in progress has a receiver.
-    begun: watch::Sender<u64>,
-}
-
-impl Streams {
-    async fn idle_for(&self, limit: Duration) {
-        loop {
-            self.begun.closed().await;
-            let before = *self.begun.borrow();
-            tokio::time::sleep(limit).await;
-            if *self.begun.borrow() == before {
-                return;
-            }
-        }
-    }
+    activity: Activity,
 }
 
 impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Streams {
     fn execute(&self, work: F) {
-        self.begun.send_modify(|count| *count += 1);
-        let in_progress = self.begun.subscribe();
+        let in_progress = self.activity.begin();
         self.scope.execute(work.map(|_| drop(in_progress)));
     }
 }
@@ -201,11 +257,24 @@ impl Upstream {
             scope.execute(connection);
             return Ok(Upstream::Http2(sender));
         }
+        let (upstream, connection) = Upstream::http1(server).await?;
+        scope.execute(connection);
+        Ok(upstream)
+    }
+
+    /// The caller runs the connection. Dropping that fails the request in progress.
+    pub(crate) async fn http1(server: Box<dyn Stream>) -> io::Result<(Upstream, impl Future<Output = ()> + Send)> {
         let mut builder = client::conn::http1::Builder::new();
-        builder.preserve_header_case(true).title_case_headers(true).max_buf_size(2 * BUFFER_BYTES);
+        builder
+            .preserve_header_case(true)
+            .title_case_headers(true)
+            .max_buf_size(2 * BUFFER_BYTES)
+            .max_headers(HEADERS_MAX)
+            // The client gets both in the standard form, as RFC 9112 asks of a proxy.
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .allow_spaces_after_header_name_in_responses(true);
         let (sender, connection) = builder.handshake(TokioIo::new(server)).await.map_err(io::Error::other)?;
-        scope.execute(connection.with_upgrades());
-        Ok(Upstream::Http1(sender))
+        Ok((Upstream::Http1(sender), connection.with_upgrades().map(drop)))
     }
 
     /// Waits until it can take a request. False if it has closed.
@@ -226,12 +295,12 @@ impl Upstream {
             // A server that prefers the length would find a second, unchecked request in the body.
             headers.remove(header::CONTENT_LENGTH);
         }
-        let is_websocket = is_websocket(headers);
-        if !is_websocket {
+        let offered = Protocols::of(headers);
+        if offered.is_none() {
             // An upgrade to h2c would carry unchecked requests too.
             headers.remove(header::UPGRADE);
         }
-        let client = is_websocket.then(|| hyper::upgrade::on(&mut request));
+        let upgrade = offered.map(|offered| (offered, hyper::upgrade::on(&mut request)));
         let response = match self {
             Upstream::Http1(sender) => sender.send_request(request).boxed(),
             Upstream::Http2(sender) => sender.send_request(request).boxed(),
@@ -239,19 +308,16 @@ impl Upstream {
         async move {
             let mut response = response.await.map_err(io::Error::other)?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                let (client, session) = client.zip(scope.0.upgrade()).ok_or(io::ErrorKind::InvalidData)?;
-                *session.websocket.lock() = Some((client, hyper::upgrade::on(&mut response)));
+                let Some((_, client)) = upgrade.filter(|(offered, _)| offered.include_those_of(response.headers()))
+                else {
+                    return Err(io::Error::other("the server has switched to a protocol that was not offered"));
+                };
+                let session = scope.0.upgrade().ok_or(io::ErrorKind::ConnectionAborted)?;
+                *session.upgraded.lock() = Some((client, hyper::upgrade::on(&mut response)));
             }
             Ok(response.map(BodyExt::boxed))
         }
     }
-}
-
-pub(crate) fn is_websocket(headers: &hyper::HeaderMap) -> bool {
-    matches!(
-        *Vec::from_iter(headers.get_all(header::UPGRADE)),
-        [protocol] if protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
-    )
 }
 
 /// The one name that a request is for. None if it has none or several, or asks for a tunnel.

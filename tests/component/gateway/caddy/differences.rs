@@ -1,0 +1,163 @@
+//! Where the gateway is meant to differ from Caddy.
+
+use super::cases::{Case, Framing};
+
+/// One fact on which the two proxies disagree.
+#[derive(Debug)]
+pub struct Difference<'d> {
+    pub case: &'d Case,
+    pub fact: &'d str,
+    pub ours: Option<&'d str>,
+    pub caddys: Option<&'d str>,
+}
+
+pub struct Intended {
+    pub reason: &'static str,
+    pub applies: fn(&Difference<'_>) -> bool,
+}
+
+pub const INTENDED: &[Intended] = &[
+    // Security.
+    Intended {
+        reason: "h2c and SPDY would carry requests that nobody checks, so the guest gets a plain request",
+        applies: |seen| matches!(seen.case.upgrade, Some("h2c" | "SPDY/3.1")) && seen.is_about_upgrade(),
+    },
+    Intended {
+        reason: "a client must not forge an identity or an address, in any spelling",
+        applies: |seen| {
+            seen.is_request_header(&["x-blixard-user", "x_forwarded_for", "forwarded", "x-real-ip"])
+                && seen.ours.is_none()
+        },
+    },
+    Intended {
+        reason: "a guest neither sees nor sets Blixard's cookies, and gets the others in one header",
+        applies: |seen| {
+            let is_cookie = seen.is_request_header(&["cookie"]) || seen.is_reply_header(&["set-cookie"]);
+            is_cookie && cookies(seen.ours).eq(cookies(seen.caddys).filter(|pair| !pair.starts_with("blixard-")))
+        },
+    },
+    // The gateway passes more than Caddy.
+    Intended {
+        reason: "Caddy refuses a path with an invalid escape, which is for the guest to judge",
+        applies: |seen| seen.case.target.split('?').next().unwrap().contains("%zz"),
+    },
+    Intended {
+        reason: "Proxy-Authorization is the guest's, unless it has a token of Blixard's",
+        applies: |seen| seen.is_request_header(&["proxy-authorization"]) && seen.caddys.is_none(),
+    },
+    Intended {
+        reason: "Caddy removes Alt-Svc, because it announces its own HTTP/3",
+        applies: |seen| seen.is_reply_header(&["alt-svc"]) && seen.caddys.is_none(),
+    },
+    Intended {
+        reason: "Caddy drops a header with a space before its colon; RFC 9112 asks a proxy to remove the space",
+        applies: |seen| seen.is_reply_header(&["x-spaced"]) && seen.ours == Some("1"),
+    },
+    Intended {
+        reason: "Caddy drops the trailers of a request",
+        applies: |seen| {
+            let is_trailer = seen.fact.starts_with("request trailer") || seen.is_request_header(&["trailer"]);
+            is_trailer && seen.caddys.is_none()
+        },
+    },
+    Intended {
+        reason: "Caddy drops the Content-Type of a 304",
+        applies: |seen| {
+            seen.is_reply_header(&["content-type"]) && seen.caddys.is_none() && seen.case.status_line.contains(" 304")
+        },
+    },
+    // Caddy adds or rewrites.
+    Intended {
+        reason: "Caddy adds its name, and guesses a missing Content-Type",
+        applies: |seen| {
+            let is_guess = seen.is_reply_header(&["content-type"]) && seen.ours.is_none();
+            let without_caddy = seen.caddys.map(|names| names.trim_start_matches("Caddy").trim());
+            is_guess || seen.is_reply_header(&["server"]) && without_caddy == Some(seen.ours.unwrap_or_default())
+        },
+    },
+    Intended {
+        reason: "Caddy asks for gzip if the client has named no encoding",
+        applies: |seen| {
+            seen.is_request_header(&["accept-encoding"]) && (seen.ours, seen.caddys) == (None, Some("gzip"))
+        },
+    },
+    Intended {
+        reason: "Caddy writes the protocol of an upgrade in lower case",
+        applies: |seen| seen.fact.ends_with(" header upgrade") && seen.ours.is_some() && seen.ours == seen.case.upgrade,
+    },
+    Intended {
+        reason: "Caddy leaves a header that Connection names if the guest also closes the connection",
+        applies: |seen| seen.is_reply_header(&["x-hop"]) && seen.ours.is_none(),
+    },
+    // The same message in another form.
+    Intended {
+        reason: "the gateway escapes what hyper refuses in a target, and Caddy what Go refuses in a path",
+        applies: |seen| seen.fact == "request target" && seen.ours == Some(&escaped(&seen.case.target)),
+    },
+    Intended {
+        reason: "each proxy frames a body in its own way; the bodies are compared",
+        applies: |seen| {
+            let Case { method, request, reply, .. } = seen.case;
+            if seen.is_request_header(&["content-length", "transfer-encoding"]) {
+                // Many servers need the length.
+                return request.framing != Framing::Length || request.body_bytes == 0;
+            }
+            if seen.is_reply_header(&["content-length", "transfer-encoding"]) {
+                // The reply to HEAD has nothing but its length.
+                return seen.ours.is_some() || *method != "HEAD" || reply.framing != Framing::Length;
+            }
+            seen.is_reply_header(&["trailer"]) && !seen.case.has_reply_body()
+        },
+    },
+    // The gateway passes less, because of hyper.
+    Intended {
+        reason: "hyper cannot send 103 Early Hints, which a client never needs",
+        applies: |seen| seen.fact == "reply early hints" && seen.ours.is_none(),
+    },
+    Intended {
+        reason: "hyper answers Expect itself, once the visitor is admitted and the guest is connected",
+        applies: |seen| seen.is_request_header(&["expect"]) && seen.ours.is_none(),
+    },
+    Intended {
+        reason: "hyper sends trailers over HTTP/1 only to a client with TE: trailers",
+        applies: |seen| {
+            let is_asked_for = seen.case.is_http2 || seen.case.request.header("TE").is_some();
+            seen.fact.starts_with("reply trailer") && seen.ours.is_none() && !is_asked_for
+        },
+    },
+];
+
+impl Difference<'_> {
+    fn is_request_header(&self, names: &[&str]) -> bool {
+        self.fact.strip_prefix("request header ").is_some_and(|name| names.contains(&name))
+    }
+
+    fn is_reply_header(&self, names: &[&str]) -> bool {
+        self.fact.strip_prefix("reply header ").is_some_and(|name| names.contains(&name))
+    }
+
+    /// True if only Caddy has upgraded, or if it follows from that.
+    fn is_about_upgrade(&self) -> bool {
+        match self.fact {
+            "reply status" => self.caddys == Some("101"),
+            fact if fact.starts_with("reply ") => true,
+            _ => self.is_request_header(&["connection", "upgrade"]) && self.ours.is_none(),
+        }
+    }
+}
+
+fn cookies(header: Option<&str>) -> impl Iterator<Item = &str> {
+    header.into_iter().flat_map(|lines| lines.split([';', '\n'])).map(str::trim)
+}
+
+/// What the guest should get.
+fn escaped(target: &str) -> String {
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    let escaped = path.replace('`', "%60") + &query.replace('"', "%22");
+    let escaped = escaped.replace('<', "%3C").replace('>', "%3E");
+    if !target.contains('\u{ff}') {
+        return escaped;
+    }
+    // It is not UTF-8.
+    escaped.replace('\u{ff}', "%FF").replace("\u{c3}\u{a9}", "%C3%A9")
+}
