@@ -270,7 +270,7 @@ fn snapshot(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Resul
             "busy: this node is a worker and has no log; write this to the ctl of a voter or learner",
         ));
     }
-    Ok(Box::new(move || {
+    Ok(Box::pin(async move {
         engine.snapshot();
         Ok(())
     }))
@@ -431,7 +431,7 @@ fn err(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn accept_clock(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Result<LocalAction, Refusal> {
     let engine = request.server.engine().clone();
-    Ok(Box::new(move || engine.clock().accept_step().map_err(|error| Refusal::fault(error.to_string()))))
+    Ok(Box::pin(async move { engine.clock().accept_step().map_err(|error| Refusal::fault(error.to_string())) }))
 }
 
 fn clock(request: &RequestContext<'_>) -> Result<String, Refusal> {

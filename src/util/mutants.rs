@@ -33,6 +33,7 @@ macro_rules! mutants {
 mutants! {
     LeaseCounter "lease-counter" "a lease is expired although it was renewed meanwhile"
     LeaseHasty "lease-hasty" "lease expiry allows for neither clock drift nor network delay"
+    LeaseCutShort "lease-cut-short" "the renewal after an extended lease is shorter than the fences' deadline"
     Generation "generation" "a report about an older generation is accepted"
     Dedupe "dedupe" "a duplicate entry is applied twice"
     OldBoot "old-boot" "an entry from a node's previous run is accepted"

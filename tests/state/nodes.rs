@@ -54,6 +54,19 @@ fn expire(node: u64, counter: u64) -> Command {
 }
 
 #[test]
+fn an_extended_lease_voids_the_expiry_of_the_one_before() {
+    let mut cluster = Cluster::new();
+    cluster.submit_ok(Principal::Agent, renew(1));
+    let extension = Command::LeaseRenew { counter: 2, length_ms: 120_000, claim: Default::default() };
+    cluster.submit_ok(Principal::Agent, extension);
+    assert_eq!(cluster.submit_err(Principal::Agent, renew(2)).0, Code::Stale, "a late renewal cannot shorten it");
+    cluster.submit_ok(Principal::Agent, Command::NodeDown);
+    assert_eq!(cluster.submit_ok(Principal::Agent, expire(1, 1)), Reply::Unchanged);
+    assert_eq!(cluster.state.nodes.get(NodeId(1)).unwrap().lease.length_ms, 120_000);
+    assert_eq!(cluster.submit_ok(Principal::Agent, expire(1, 2)), Reply::Done);
+}
+
+#[test]
 fn token_admits_one_node() {
     let mut cluster = Cluster::new();
     let refused = |cluster: &mut Cluster, command| cluster.submit_err(Principal::Agent, command);

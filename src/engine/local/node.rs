@@ -23,6 +23,11 @@ pub trait LocalNode {
     fn leaks(&self) -> BoxFuture<'static, Result<String, Refusal>>;
     /// Creates a single-use join token. Also returns the SHA-256 of its secret.
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal>;
+    /// Commits a lease of at least this length, and returns once this node's fences have it. The caller sets the
+    /// deadline.
+    fn extend_lease(&self, _length_ms: u64) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async { Ok(()) })
+    }
     /// Sets the log filter, such as `info` or `blixard::fs=debug`.
     fn set_log_filter(&self, directive: &str) -> Result<(), Refusal>;
 }

@@ -63,7 +63,7 @@ impl CtlPlan {
         if !self.commands.is_empty() {
             call = Some(submit_call(open, prepare(open, self.commands).await?).await?);
         }
-        run_actions(open, self.local_actions).map(|()| call)
+        run_actions(open, self.local_actions).await.map(|()| call)
     }
 }
 
@@ -79,18 +79,23 @@ impl Handle for CtlHandle {
             Ok(plan) => plan,
             Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        if commands.is_empty() {
-            return Completion::Now(run_actions(&open, local_actions).map(|()| data.len()));
+        if commands.is_empty() && local_actions.is_empty() {
+            return Completion::Now(Ok(data.len()));
         }
         Completion::Later(Box::pin(async move {
-            recall::submit(&open, prepare(&open, commands).await?).await?;
-            run_actions(&open, local_actions).map(|()| data.len())
+            if !commands.is_empty() {
+                recall::submit(&open, prepare(&open, commands).await?).await?;
+            }
+            run_actions(&open, local_actions).await.map(|()| data.len())
         }))
     }
 }
 
-fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -> Result<(), Refusal> {
-    open.record_error(actions.into_iter().try_for_each(|action| action()))
+async fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -> Result<(), Refusal> {
+    for action in actions {
+        open.record_error(action.await)?;
+    }
+    Ok(())
 }
 
 async fn prepare(open: &OpenContext, lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {

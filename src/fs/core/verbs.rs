@@ -36,8 +36,8 @@ pub(crate) enum VerbAction {
 /// The work that builds a command. It is dropped if the write is interrupted.
 pub(crate) type DeferredCommand = BoxFuture<'static, Result<Command, Refusal>>;
 
-/// A node-local action. It has already been validated and is not expected to fail.
-pub(crate) type LocalAction = Box<dyn FnOnce() -> Result<(), Refusal> + Send>;
+/// A node-local action that has been validated. It does nothing until it is polled.
+pub(crate) type LocalAction = BoxFuture<'static, Result<(), Refusal>>;
 
 /// The attributes of a line, with their keys validated.
 pub(crate) struct Attributes<'l>(&'l [Attr]);

@@ -3,6 +3,7 @@
 pub(super) mod health;
 mod invitations;
 mod leaks;
+mod lease;
 mod log_feed;
 mod render;
 mod stats;
@@ -232,6 +233,12 @@ static VERBS: &[Verb] = &[
         help: "set the log filter: level=info, level=debug, level=blixard::fs=debug",
         action: TRACE,
     },
+    Verb {
+        name: "extend-lease",
+        attributes: &["for"],
+        help: "lengthen its lease once, so that its VMs and jobs outlast a slow restart of its daemon",
+        action: VerbAction::Local(lease::extend),
+    },
 ];
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
@@ -256,7 +263,7 @@ const TRACE: VerbAction = VerbAction::Local(|request, attributes| {
     let level = attributes.text("level").ok_or_else(missing)?.to_owned();
     log_filter::check(&level)?;
     let server = request.server.clone();
-    Ok(Box::new(move || server.host().set_log_filter(&level)))
+    Ok(Box::pin(async move { server.host().set_log_filter(&level) }))
 });
 
 pub(super) fn node<'a>(request: &'a RequestContext<'_>) -> Result<&'a Node, Refusal> {

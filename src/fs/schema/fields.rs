@@ -98,6 +98,7 @@ const NODES: &[Field] = &[
     field("set", "cpu-ratio").form("PERCENT").help("how much of its CPUs may be allocated, such as 400%"),
     field("set", "disk-ratio").form("PERCENT").help("how much of its disk space may be allocated"),
     field("trace", "level").form("FILTER").help("such as info, debug or blixard::fs=debug").required(),
+    field("extend-lease", "for").form("DURATION").help("at most 10m; the default is 2m"),
 ];
 
 const IMAGES: &[Field] = &[field("new", "catalogue").one_of("catalogue").help("the image that the node downloads")];

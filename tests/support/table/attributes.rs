@@ -47,6 +47,7 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
     ("vms/{id}/ctl", "resume ", &[("version", "1"), ("id", "table-x")]),
     ("vms/{id}/ctl", "delete ", &[("version", "1"), ("id", "table-x")]),
     ("nodes/{node}/ctl", "trace ", &[("level", "info")]),
+    ("nodes/{node}/ctl", "extend-lease ", &[("for", "20s")]),
     (
         "ipam/new",
         "",

@@ -160,6 +160,8 @@ const OTHERS: &[(&str, Rows)] = &[
                 Invalid,
                 "expected one of: promote, demote, cordon, drain, undrain, uncordon, leave, remove, forget, set, trace",
             ),
+            ("extend-lease for=11m", Invalid, "at most 10m"),
+            ("extend-lease for=soon", Invalid, "for="),
             ("trace", Invalid, "level= is missing"),
             ("trace level=''", Invalid, "level"),
             ("trace level=inof", Invalid, "did you mean 'info'?"),

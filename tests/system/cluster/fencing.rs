@@ -49,6 +49,35 @@ fn fencing_starts_with_the_third_voter() {
 }
 
 #[test]
+fn only_a_committed_extension_reaches_the_fences() {
+    const MINUTE_NS: u64 = 60_000_000_000;
+    let lab = Lab::new(3);
+    let mut nodes = cluster_with_config(SHORT_LEASE, "simulated", &lab, 3);
+    start_vm(&nodes[0]);
+    let deadline = open(&nodes[0].data().join("deadline")).unwrap();
+    let is_extended = || read(&deadline).unwrap().expires_ns > HostClock.now_ns() + MINUTE_NS;
+
+    nodes[0].stop();
+    assert!(!is_extended(), "a plain SIGTERM takes no longer lease");
+    nodes[0].start(&[]);
+    nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
+    nodes[0].write("nodes/alpha/ctl", "extend-lease for=10m\n").unwrap_err();
+    assert!(!is_extended(), "there was no quorum");
+
+    nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
+    wait_for("the extension", || nodes[1].write("nodes/alpha/ctl", "extend-lease for=10m\n").is_ok());
+    assert!(is_extended());
+
+    // The fences may still have a lost file open, so the next daemon must not shorten the lease.
+    nodes[0].stop();
+    std::fs::remove_file(nodes[0].data().join("deadline").canonicalize().unwrap()).unwrap();
+    nodes[0].start(&[]);
+    let renewed = || open(&nodes[0].data().join("deadline")).and_then(|file| read(&file));
+    wait_for("a new deadline file", || renewed().is_ok());
+    assert!(renewed().unwrap().expires_ns > HostClock.now_ns() + MINUTE_NS);
+}
+
+#[test]
 fn a_node_without_a_quorum_shows_the_exits_of_its_vms_and_jobs() {
     let lab = Lab::new(3);
     let nodes = cluster_with_config(SHORT_LEASE, "simulated", &lab, 3);

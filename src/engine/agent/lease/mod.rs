@@ -22,7 +22,7 @@ pub(super) fn start(
 ) -> Result<Arc<LeaseHolder>, AgentError> {
     let AgentOptions { node, lease: lease_options, .. } = *options;
     let holder = Arc::new(LeaseHolder::open(&options.data_dir, host, lease_options)?);
-    if engine.state().vms.on_node(node).any(|vm| vm.run.fenced && vm.is_active()) {
+    if renew::has_fenced_vms(&engine.state(), node) {
         holder.require();
     }
     let (task_holder, task_engine) = (holder.clone(), engine.clone());

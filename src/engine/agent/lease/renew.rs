@@ -4,6 +4,9 @@
 //! nodes consider the lease expired. A renewal always covers the deadline that the fences already have, even if the
 //! lease length has been reduced since.
 //!
+//! `extend-lease` is one longer renewal. The next ones cover what is left of it, so the lease shrinks back to its usual
+//! length.
+//!
 //! A node that is in every quorum takes an unbounded lease, so that its VMs survive the daemon. The order keeps this
 //! safe at every crash point: the fences learn of an unbounded lease only after it has committed, and are back on a
 //! deadline before a bounded renewal is submitted.
@@ -14,7 +17,7 @@ use blixard_engine_host::fence_deadline::{DeadlineFile, LeaseTerm};
 use blixard_engine_host::{BootClock, DeadlineDir, HostError, HostParts};
 use blixard_engine_hypervisor::FenceSpec;
 use blixard_engine_state::{Command, Lease, NodeId, Principal, State};
-use blixard_text::Code;
+use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
@@ -50,6 +53,9 @@ pub(crate) struct LeaseHolder {
     is_required: watch::Sender<bool>,
     /// Cancelled once no VM here depends on the lease or ever will again.
     given_up: CancellationToken,
+    /// Held from the choice of a renewal's counter until its deadline is published. A short renewal must not follow a
+    /// long one whose deadline it does not know yet.
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl LeaseHolder {
@@ -67,6 +73,7 @@ impl LeaseHolder {
             term: watch::channel(term).0,
             is_required: watch::channel(false).0,
             given_up: CancellationToken::new(),
+            turn: tokio::sync::Mutex::new(()),
         })
     }
 
@@ -174,13 +181,21 @@ impl LeaseHolder {
     }
 
     /// The length of the next renewal. It must cover the deadline that the fences already have.
-    fn next_length_ms(&self, now_ns: u64) -> u64 {
-        let published_ns = self.term.borrow().expires_ns.saturating_sub(now_ns);
-        self.length_ms.max(published_ns.div_ceil(NS_PER_MS))
+    fn next_length_ms(&self, state: &State, node: NodeId, lease: Lease, now_ns: u64) -> u64 {
+        if injected(Mutant::LeaseCutShort) {
+            return self.length_ms;
+        }
+        let term = *self.term.borrow();
+        let may_be_running = !lease.expired && !lease.is_unbounded();
+        if term.epoch == 0 && may_be_running && has_fenced_vms(state, node) {
+            // The deadline file is lost, but the fences of the previous run may still have it open.
+            return self.length_ms.max(lease.length_ms);
+        }
+        self.length_ms.max(term.expires_ns.saturating_sub(now_ns).div_ceil(NS_PER_MS))
     }
 
     /// Publishes the deadline of an acknowledged renewal.
-    fn publish(&self, ends_ns: u64, is_unbounded: bool) {
+    fn publish(&self, ends_ns: u64, is_unbounded: bool) -> Result<(), Refusal> {
         // Hold the lock across both updates, so that a file created concurrently gets the newest term.
         let mut file = self.file();
         let previous = *self.term.borrow();
@@ -193,9 +208,8 @@ impl LeaseHolder {
         if let Some(deadline_file) = file.as_mut()
             && let Err(error) = deadline_file.write(term)
         {
-            blixard_util::error!(file = %deadline_file.path().display(), %error,
-                "cannot publish the renewed deadline to the fences");
-            return;
+            let path = deadline_file.path().display();
+            return Err(Refusal::fault(format!("cannot publish the renewed deadline to the fences: {path}: {error}")));
         }
         if needs_mark {
             match file.as_mut().map_or(Ok(()), |deadline_file| deadline_file.set_unbounded(true)) {
@@ -204,6 +218,7 @@ impl LeaseHolder {
             }
         }
         self.term.send_replace(term);
+        Ok(())
     }
 
     /// Renews the lease until `stop`. A single node with no fenced VMs needs no lease.
@@ -222,8 +237,10 @@ impl LeaseHolder {
     async fn renew_loop(&self, engine: Engine, node: NodeId) -> Result<(), String> {
         let (mut changes, mut is_required) = (engine.coalesced_changes(), self.is_required.subscribe());
         loop {
+            let turn = self.turn.lock().await;
             let required = *is_required.borrow_and_update();
             let Some(lease) = renewable(&engine.state(), node, required) else {
+                drop(turn);
                 tokio::select! {
                     changed = changes.changed() => changed?,
                     changed = is_required.changed() => changed.map_err(|_| "the lease holder is gone".to_owned())?,
@@ -231,7 +248,18 @@ impl LeaseHolder {
                 continue;
             };
             let is_unbounded = wants_unbounded(&engine.state(), node, required);
-            let delay = self.renew(&engine, lease.counter + 1, is_unbounded).await;
+            let started = Instant::now();
+            let interval = Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE;
+            let delay = match self.renew(&engine, node, lease, is_unbounded, 0).await {
+                Ok(()) => interval.saturating_sub(started.elapsed()),
+                // An earlier renewal committed late.
+                Err(refusal) if refusal.code == Code::Stale => Duration::ZERO,
+                Err(refusal) => {
+                    blixard_util::warn!(%refusal, "lease renewal failed; retrying");
+                    RETRY_DELAY.min(interval)
+                }
+            };
+            drop(turn);
             // Switch between a bounded and an unbounded lease at once: a membership change may be waiting for it.
             let must_switch = async {
                 let _ = is_required.wait_for(|is_required| *is_required).await;
@@ -244,33 +272,56 @@ impl LeaseHolder {
         }
     }
 
-    /// Renews the lease once, and returns the delay until the next renewal.
-    async fn renew(&self, engine: &Engine, counter: u64, is_unbounded: bool) -> Duration {
-        if !is_unbounded && let Err(error) = self.revoke_unbounded() {
-            blixard_util::error!(%error, "cannot put the fences back on a deadline; retrying");
-            return RETRY_DELAY;
+    /// Commits a lease of at least this length, and returns once the fences have its deadline. The caller sets the
+    /// timeout. If this is dropped, other nodes may wait longer than the fences do, which is safe.
+    pub(crate) async fn extend(&self, engine: &Engine, node: NodeId, length_ms: u64) -> Result<(), Refusal> {
+        let _turn = self.turn.lock().await;
+        if self.given_up.is_cancelled() {
+            return Err(Refusal::busy("busy: this node's host is shutting down"));
         }
-        let (started, started_ns) = (Instant::now(), self.clock.now_ns());
-        let length_ms = self.next_length_ms(started_ns);
-        let ends_ns = started_ns.saturating_add(length_ms * NS_PER_MS);
-        if injected(Mutant::FenceEarly) {
-            self.publish(ends_ns, false);
-        }
-        let length_ms = if is_unbounded { Lease::UNBOUNDED_MS } else { length_ms };
-        let renewal = Command::LeaseRenew { counter, length_ms, claim: engine.claim() };
-        match engine.submit(Principal::Agent, vec![renewal]).await {
-            Ok(_) => {
-                self.publish(ends_ns, is_unbounded);
-                (Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE).saturating_sub(started.elapsed())
-            }
-            // An earlier renewal committed late.
-            Err(refusal) if refusal.code == Code::Stale => Duration::ZERO,
-            Err(refusal) => {
-                blixard_util::warn!(%refusal, "lease renewal failed; retrying");
-                RETRY_DELAY.min(Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE)
+        loop {
+            let is_required = *self.is_required.borrow();
+            let Some(lease) = renewable(&engine.state(), node, is_required) else {
+                // No other node could expire a lease.
+                return Ok(());
+            };
+            let is_unbounded = wants_unbounded(&engine.state(), node, is_required);
+            let length_min_ms = if is_unbounded { 0 } else { length_ms };
+            match self.renew(engine, node, lease, is_unbounded, length_min_ms).await {
+                // An earlier renewal committed late.
+                Err(refusal) if refusal.code == Code::Stale => {}
+                outcome => return outcome,
             }
         }
     }
+
+    /// Commits the successor of `lease`, and then publishes its deadline. The caller has the turn.
+    async fn renew(
+        &self,
+        engine: &Engine,
+        node: NodeId,
+        lease: Lease,
+        is_unbounded: bool,
+        length_min_ms: u64,
+    ) -> Result<(), Refusal> {
+        if !is_unbounded && let Err(error) = self.revoke_unbounded() {
+            return Err(Refusal::fault(format!("cannot put the fences back on a deadline: {error}")));
+        }
+        let started_ns = self.clock.now_ns();
+        let length_ms = self.next_length_ms(&engine.state(), node, lease, started_ns).max(length_min_ms);
+        let ends_ns = started_ns.saturating_add(length_ms.saturating_mul(NS_PER_MS));
+        if injected(Mutant::FenceEarly) {
+            self.publish(ends_ns, false)?;
+        }
+        let length_ms = if is_unbounded { Lease::UNBOUNDED_MS } else { length_ms };
+        let renewal = Command::LeaseRenew { counter: lease.counter + 1, length_ms, claim: engine.claim() };
+        engine.submit(Principal::Agent, vec![renewal]).await?;
+        self.publish(ends_ns, is_unbounded)
+    }
+}
+
+pub(super) fn has_fenced_vms(state: &State, node: NodeId) -> bool {
+    state.vms.on_node(node).any(|vm| vm.run.fenced && vm.is_active())
 }
 
 /// This node's lease, if it needs renewing: the cluster has several nodes, or a VM depends on it.

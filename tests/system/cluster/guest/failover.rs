@@ -212,4 +212,32 @@ mod soak {
         assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "expected a frozen duplicate: {results:?}");
         assert!(results.running_duplicates().is_empty(), "{:?}", results.running_duplicates());
     }
+
+    #[test]
+    fn an_extended_lease_outlasts_a_slow_restart_but_not_a_lost_node() {
+        let lab = Lab::new(3);
+        let mut fixture = Fixture::new(&lab);
+        let (owner, other) = (fixture.owner, fixture.other);
+        let pid = fixture.vm_status("pid");
+        let ctl = format!("nodes/{}/ctl", NAMES[owner]);
+        let deadline = open(&fixture.nodes[owner].data().join("deadline")).unwrap();
+        let expires_ns = || read(&deadline).unwrap().expires_ns;
+
+        // Another node forwards the verb.
+        let asked_ns = HostClock.now_ns();
+        fixture.nodes[other].write(&ctl, "extend-lease for=1m\n").unwrap();
+        assert!(expires_ns() >= asked_ns + 60_000_000_000, "the fences have it when the write returns");
+        fixture.nodes[owner].stop();
+        std::thread::sleep(Duration::from_secs(20));
+        fixture.nodes[owner].start(&[]);
+        await_convergence(&fixture.nodes);
+        assert_eq!(fixture.nodes[owner].read("vms/web/ready"), "ready\n");
+        assert_eq!((fixture.vm_status("generation").unwrap(), fixture.vm_status("pid")), ("1".to_owned(), pid));
+
+        // The new daemon's renewals have covered the rest of the extension.
+        fixture.nodes[owner].kill();
+        fixture.await_failover();
+        fixture.assert_expiry_margin();
+        assert_eq!(qemu_processes(fixture.nodes[owner].data().to_str().unwrap()), []);
+    }
 }
