@@ -649,7 +649,7 @@ impl Model {
             }
             VmReport::FileSystems(_) => panic!("services have their own tests"),
             VmReport::GrowFailed { .. } => panic!("calls have their own model"),
-            VmReport::Idle | VmReport::Wake => panic!("sleep has its own model"),
+            VmReport::Idle | VmReport::Wake | VmReport::KeptAwake { .. } => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
             VmReport::Hardware(_)
             | VmReport::Irreversible { .. }

@@ -8,8 +8,8 @@ use blixard::engine::state::image::{ContainerInfo, ImportReport, ImportRequest};
 use blixard::engine::state::vm::ServiceStatus;
 use blixard::engine::state::vm::file_systems::FileSystem;
 use blixard::engine::state::{
-    ActualState, Command, DiskFormat, DiskImage, Firmware, Principal, Reply, SpecChanges, VmReport, VmSpec, VmVerb,
-    VolumeChanges, VolumeSource,
+    ActualState, Command, DiskFormat, DiskImage, Firmware, Principal, Reply, Role, SpecChanges, VmId, VmReport, VmSpec,
+    VmVerb, VolumeChanges, VolumeSource,
 };
 use blixard::text::attrs::parse_line;
 
@@ -222,6 +222,36 @@ fn a_start_waits_for_its_predecessor_also_after_a_reboot() {
     assert!(!waits(&cluster));
     cluster.submit_ok(Principal::Agent, node_up("another boot"));
     assert!(waits(&cluster));
+}
+
+#[test]
+fn after_names_only_vms_that_the_owner_may_use() {
+    let mut cluster = Cluster::new();
+    let db = create(&mut cluster, "bob", new_vm(Some("db"), with("after=app")));
+    let cache = create(&mut cluster, "ann", new_vm(Some("cache"), spec()));
+    // A refusal of the cycle would reveal `db`.
+    let app = create(&mut cluster, "ann", new_vm(Some("app"), with("after=db,cache")));
+    let awaited = |cluster: &Cluster| cluster.expect_vm(app).awaited_vm(&cluster.state).map(str::to_owned);
+    assert_eq!(awaited(&cluster).unwrap(), "cache");
+
+    cluster.submit_ok(user("bob"), set(db, changes("users=ann after=")));
+    assert_eq!(awaited(&cluster).unwrap(), "db");
+
+    let change_ann = |cluster: &mut Cluster, role, within: &[u64]| {
+        let within = within.iter().copied().map(VmId).collect();
+        cluster.submit_ok(user("root"), Command::UserSetWithin { name: "ann".into(), role, uid: Some(1), within });
+    };
+    change_ann(&mut cluster, Role::Operator, &[app]);
+    assert_eq!(awaited(&cluster), None);
+    change_ann(&mut cluster, Role::Viewer, &[app, cache]);
+    assert_eq!(awaited(&cluster).unwrap(), "cache", "one owner's VMs keep their order");
+}
+
+#[test]
+fn rules_25_refuse_a_cycle_through_any_vm() {
+    let mut cluster = Cluster::under_rules(25);
+    create(&mut cluster, "bob", new_vm(Some("db"), with("after=app")));
+    assert!(cluster.submit_err(user("ann"), new_vm(Some("app"), with("after=db"))).1.contains("wait for itself"));
 }
 
 #[test]

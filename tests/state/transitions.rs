@@ -238,6 +238,7 @@ fn table_is_complete_and_closed() {
         VmReport::Hardware(_)
         | VmReport::GrowFailed { .. }
         | VmReport::FileSystems(_)
+        | VmReport::KeptAwake { .. }
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }
         | VmReport::Irreversible { .. }

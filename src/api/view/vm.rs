@@ -98,6 +98,9 @@ pub struct Vm {
     pub instance_id: Option<String>,
     /// The address of its first NIC.
     pub ip: Option<IpAddr>,
+    /// The current or last use of a running VM with `idle=`. As visible as `cloud_init_errors`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kept_awake_by: Option<String>,
     /// A time or `never`, if a backup has been tried.
     #[serde(skip_serializing_if = "is_default")]
     pub last_backup: Option<String>,

@@ -136,7 +136,9 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
         .optional_line("egress", word_list(&vm.spec.egress))
         .optional_line("url", view.url.as_ref())
         .optional_line("public", vm.spec.serving.is_public().then_some("yes"))
-        .optional_line("idle", vm.spec.serving.sleeps_after_ms().map(duration::print));
+        .optional_line("cors", word_list(&vm.spec.serving.cors))
+        .optional_line("idle", vm.spec.serving.sleeps_after_ms().map(duration::print))
+        .optional_line("kept-awake-by", view.kept_awake_by.as_ref());
     devices::add_status_lines(text, view, current)
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))

@@ -103,6 +103,8 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
 /// Adds the messages that only the VM's own files have.
 pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm: &Vm) {
     view.warning = warning::of(request.state, vm);
+    // It may name the guest's peers.
+    view.kept_awake_by = owned(vm.kept_awake_by().filter(|_| request.reader().sees_data_in(vm)));
     // They may quote the user data.
     if let Some(report) = vm.cloud_init_shown()
         && request.reader().sees_data_in(vm)

@@ -42,7 +42,8 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
 /// The last entry that changed the VM or its warning.
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
-    let users_changed = (!vm.spec.users.is_empty()).then(|| state.directory(ObjectKind::User).objects.seq);
+    let depends_on_rights = !vm.spec.users.is_empty() || !vm.spec.service.after.is_empty();
+    let users_changed = depends_on_rights.then(|| state.directory(ObjectKind::User).objects.seq);
     let names_others = vm.spec.constraints.anti_affinity.is_some() || !vm.spec.service.after.is_empty();
     let vms_changed = names_others.then(|| state.directory(ObjectKind::Vm).objects.seq);
     let uses_gateway = vm.spec.has_named_hosts() || !vm.spec.serving.http.is_empty();
@@ -157,6 +158,9 @@ fn other_resolver(state: &State, vm: &Vm) -> Option<String> {
 
 fn unserved_name(state: &State, vm: &Vm) -> Option<&'static str> {
     let serving = &vm.spec.serving;
+    if serving.http.is_empty() && !serving.cors.is_empty() {
+        return Some("cors= needs http=PORT");
+    }
     if serving.http.is_empty() {
         return (serving.is_public() || !serving.hosts.is_empty()).then_some("public= and host= need http=PORT");
     }
@@ -173,8 +177,8 @@ fn unusable_secret(state: &State, vm: &Vm) -> Option<String> {
 }
 
 fn unknown_predecessor(state: &State, vm: &Vm) -> Option<String> {
-    let name = vm.spec.service.after.iter().find(|name| state.vms.named(name).is_none())?;
-    Some(format!("after={name} names no VM, so a start does not wait for it"))
+    let name = vm.spec.service.after.iter().find(|name| state.predecessor(&vm.owner, name).is_none())?;
+    Some(format!("after={name} names no VM that its owner may use, so a start does not wait for it"))
 }
 
 /// The disk has the first image and the running one beside the next.

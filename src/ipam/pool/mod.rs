@@ -326,6 +326,10 @@ impl Pool {
         self.leases.iter().map(|(bits, lease)| (self.address(*bits), lease))
     }
 
+    pub fn lease_of(&self, address: IpAddr) -> Option<&Lease> {
+        self.leases.get(&address_bits(address)).filter(|_| self.network.contains(address))
+    }
+
     /// The number of quarantined addresses.
     pub fn quarantined(&self) -> usize {
         self.quarantine.len()

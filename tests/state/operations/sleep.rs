@@ -31,6 +31,18 @@ pub(super) fn wake(cluster: &mut Cluster) -> String {
     cluster.expect_vm(1).state_name()
 }
 
+#[test]
+fn its_use_is_shown_only_while_it_is_awake_and_changes_no_version() {
+    let mut cluster = ready(true);
+    let version = cluster.expect_vm(1).version;
+    node_report(&mut cluster, 1, VmReport::KeptAwake { by: "a client".into() }).unwrap();
+    assert_eq!((cluster.expect_vm(1).kept_awake_by(), cluster.expect_vm(1).version), (Some("a client"), version));
+    idle(&mut cluster);
+    assert_eq!(cluster.expect_vm(1).kept_awake_by(), None);
+    wake(&mut cluster);
+    assert_eq!(cluster.expect_vm(1).kept_awake_by(), None);
+}
+
 proptest! {
     #[test]
     fn it_follows_the_model(actions in prop::collection::vec(0..10_u8, 1..20)) {

@@ -58,6 +58,10 @@ impl DesiredNetwork {
                 Some(guest) => self.topology.sleepers.insert(id, guest.clone()) != Some(guest),
                 None => self.topology.sleepers.remove(&id).is_some(),
             };
+            changed |= match now.is_some_and(|vm| self.may_sleep(vm)) {
+                true => self.topology.may_sleep.insert(id),
+                false => self.topology.may_sleep.remove(&id),
+            };
             changed |= overlay::update_vm(&mut self.topology.overlay, &state, id, now.map(|vm| &**vm));
             let [old, new] = [before, now].map(|vm| vm.and_then(|vm| name_and_addresses(vm)));
             if old != new {
@@ -105,6 +109,10 @@ impl DesiredNetwork {
 
     fn is_incoming(&self, vm: &Vm) -> bool {
         vm.operations.migration().is_some_and(|migration| migration.target == self.node)
+    }
+
+    fn may_sleep(&self, vm: &Vm) -> bool {
+        vm.node == Some(self.node) && vm.is_active() && vm.spec.serving.sleeps_after_ms().is_some()
     }
 
     fn migrated_guest(&self, state: &State, vm: &Vm) -> Option<MigratedGuest> {

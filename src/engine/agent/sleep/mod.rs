@@ -1,19 +1,22 @@
 //! `idle=`: puts the unused VMs of this node to sleep, and wakes VMs for their clients.
 
 mod activity;
+mod connections;
 mod gate;
 mod idle;
+mod reason;
 
 pub(crate) use gate::{Gate, keep_awake};
 
 use crate::{Agent, AgentShared, HOST_RETRY_DELAY, for_each_key};
-use activity::Connections;
 use blixard_engine_host::ServiceMode;
 use blixard_engine_host::net::PortWatch;
 use blixard_engine_state::{NodeId, ObjectKind, State, Vm, VmId};
+use connections::HostConnections;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use std::collections::BTreeSet;
+use gate::{ClientKind, admit};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 use tokio::time::sleep;
@@ -23,7 +26,7 @@ impl Agent {
     pub async fn manage_sleep(&self) -> Result<(), String> {
         let shared = &*self.0;
         let (engine, node) = (&shared.engine, shared.options.node);
-        let connections = Connections::default();
+        let connections = HostConnections::default();
         let runs = |state: &State| {
             let key = |vm: &Arc<Vm>| Some((vm.id, vm.generation, vm.spec.serving.sleeps_after_ms()?));
             state.vms.on_node(node).filter_map(key).collect()
@@ -36,11 +39,13 @@ impl Agent {
             Vec::from_iter(state.vms.on_node(node).any(|vm| may_sleep(vm) && vm.publishes_tcp()).then_some(()))
         };
         let depended_on = |state: &State| named_in_after(state, node);
+        let hold_for_job = |vm| hold_awake(shared, vm, ClientKind::Job);
+        let hold_for_vm = |(vm, dependant)| hold_awake(shared, vm, ClientKind::Dependant(dependant));
         tokio::select! {
             biased;
             ended = for_each_key(engine, ObjectKind::Vm, runs, watch_run) => ended,
-            ended = for_each_key(engine, ObjectKind::Job, with_jobs, |vm| hold_awake(shared, vm)) => ended,
-            ended = for_each_key(engine, ObjectKind::Vm, depended_on, |vm| hold_awake(shared, vm)) => ended,
+            ended = for_each_key(engine, ObjectKind::Job, with_jobs, hold_for_job) => ended,
+            ended = for_each_key(engine, ObjectKind::Vm, depended_on, hold_for_vm) => ended,
             ended = for_each_key(engine, ObjectKind::Vm, with_ports, |()| wake_for_ports(shared)) => ended,
         }
     }
@@ -50,18 +55,26 @@ fn may_sleep(vm: &Vm) -> bool {
     vm.spec.serving.sleeps_after_ms().is_some() || vm.has_suspended_memory()
 }
 
-/// The VMs of this node that an active VM needs. Traffic between guests would not wake them.
-fn named_in_after(state: &State, node: NodeId) -> Vec<VmId> {
+/// The VMs of this node that an active VM needs, each with the first that does. Traffic between guests would not wake
+/// them.
+fn named_in_after(state: &State, node: NodeId) -> Vec<(VmId, VmId)> {
     if !state.vms.on_node(node).any(|vm| may_sleep(vm)) {
         return Vec::new();
     }
-    let names = state.vms.iter().filter(|vm| vm.is_active()).flat_map(|vm| &vm.spec.service.after);
-    names.filter_map(|name| state.vms.named(name)).filter(|vm| vm.node == Some(node)).map(|vm| vm.id).collect()
+    let mut needed = BTreeMap::new();
+    for dependant in state.vms.iter().filter(|vm| vm.is_active()) {
+        for name in &dependant.spec.service.after {
+            if let Some(vm) = state.predecessor(&dependant.owner, name).filter(|vm| vm.node == Some(node)) {
+                needed.entry(vm.id).or_insert(dependant.id);
+            }
+        }
+    }
+    needed.into_iter().collect()
 }
 
-async fn hold_awake(shared: &AgentShared, vm: VmId) {
+async fn hold_awake(shared: &AgentShared, vm: VmId, kind: ClientKind) {
     loop {
-        if let Ok(_awake) = keep_awake(shared, vm).await {
+        if let Ok(_awake) = admit(shared, vm, kind).await {
             return pending().await;
         }
         sleep(HOST_RETRY_DELAY).await;
@@ -84,7 +97,7 @@ async fn wake_for_ports(shared: &AgentShared) {
             called = ports.called() => {
                 let new = called.into_iter().filter(|vm| waking.insert(*vm));
                 // The VM's status has the reason for a failure.
-                wakes.extend(new.map(|vm| keep_awake(shared, VmId(vm)).map(move |_| vm)));
+                wakes.extend(new.map(|vm| admit(shared, VmId(vm), ClientKind::Port).map(move |_| vm)));
             }
             Some(vm) = wakes.next() => drop(waking.remove(&vm)),
         }

@@ -1,6 +1,7 @@
 //! The kernel's table of connections.
 
 use super::netlink::{self, DATAGRAM_BYTES, NFGENMSG_BYTES, NLM_F_REQUEST, attribute, request};
+use super::sysctl;
 use rustix::net::netlink::NETFILTER;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, recv};
@@ -11,6 +12,10 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const IPV4_HEADER_BYTES: i128 = 20;
+const IPV6_HEADER_BYTES: i128 = 40;
+/// With the timestamp option.
+const TCP_HEADER_BYTES: i128 = 32;
 
 // From linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h.
 const NLMSG_DONE: u16 = 3;
@@ -31,7 +36,14 @@ const CTA_PROTO_DST_PORT: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_PROTOINFO_TCP: u16 = 1;
 const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_COUNTERS_ORIG: u16 = 9;
+const CTA_COUNTERS_REPLY: u16 = 10;
+const CTA_COUNTERS_PACKETS: u16 = 1;
+const CTA_COUNTERS_BYTES: u16 = 2;
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_FIN_WAIT: u8 = 4;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
 
@@ -67,29 +79,106 @@ pub(super) fn delete_stale(old: &UdpForwards, new: &UdpForwards) -> io::Result<(
     stale.iter().try_for_each(|entry| request(&socket, CT_DELETE, NLM_F_REQUEST, entry))
 }
 
-/// The kernel remembers a closed one for at least ten seconds.
+/// A TCP connection. The kernel remembers a closed one for at least ten seconds, and one whose ends have vanished for
+/// five days.
+#[derive(Debug, Clone, Copy)]
 pub struct Connection {
     pub client: SocketAddr,
+    /// What the client has asked for. It differs from `server` for a published port and for the gateway.
+    pub destination: SocketAddr,
     pub server: SocketAddr,
-    /// The client has connected to a published port.
-    pub is_forwarded: bool,
-    pub is_open: bool,
+    pub state: ConnectionState,
+    /// The time since its last packet, rounded down. Zero for a closed one.
+    pub silence: Duration,
+    /// A measure that grows with data, and not with acknowledgements or keepalives. None if the kernel did not count
+    /// when the connection began.
+    pub payload: Option<i128>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionState {
+    Open,
+    /// One end has finished sending, as some clients do after their request.
+    HalfClosed,
+    Closed,
+}
+
+/// The seconds for which the kernel keeps an entry after its last packet. It reports only how many are left.
+struct Timeouts {
+    established: u32,
+    unacknowledged: u32,
+    fin_wait: u32,
+    close_wait: u32,
+}
+
+impl Timeouts {
+    fn read() -> Timeouts {
+        let seconds = |state: &str, default: u32| {
+            let value = sysctl::read(&format!("netfilter/nf_conntrack_tcp_timeout_{state}"));
+            value.and_then(|value| value.parse().ok()).unwrap_or(default)
+        };
+        Timeouts {
+            established: seconds("established", 432_000),
+            unacknowledged: seconds("unacknowledged", 300),
+            fin_wait: seconds("fin_wait", 120),
+            close_wait: seconds("close_wait", 60),
+        }
+    }
+
+    fn silence(&self, state: u8, seconds_left: u32) -> Duration {
+        let timeout = match state {
+            // The kernel uses the shorter timeout while data is in flight.
+            TCP_CONNTRACK_ESTABLISHED if seconds_left <= self.unacknowledged => {
+                self.unacknowledged.min(self.established)
+            }
+            TCP_CONNTRACK_ESTABLISHED => self.established,
+            TCP_CONNTRACK_FIN_WAIT => self.fin_wait,
+            TCP_CONNTRACK_CLOSE_WAIT => self.close_wait,
+            _ => 0,
+        };
+        // The kernel has rounded down.
+        Duration::from_secs(timeout.saturating_sub(seconds_left).saturating_sub(1).into())
+    }
 }
 
 /// Those that were established. Blocks.
 pub fn tcp_connections() -> io::Result<Vec<Connection>> {
+    let timeouts = Timeouts::read();
     dump(&netlink::socket(Some(NETFILTER))?, |entry| {
-        let (original, reply) =
-            (tuple(entry, IPPROTO_TCP, CTA_TUPLE_ORIG)?, tuple(entry, IPPROTO_TCP, CTA_TUPLE_REPLY)?);
-        let tcp = attribute(attribute(entry.get(NFGENMSG_BYTES..)?, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
-        let state = *attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first()?;
-        (state >= TCP_CONNTRACK_ESTABLISHED).then_some(Connection {
+        let original = tuple(entry, IPPROTO_TCP, CTA_TUPLE_ORIG)?;
+        let reply = tuple(entry, IPPROTO_TCP, CTA_TUPLE_REPLY)?;
+        let attributes = entry.get(NFGENMSG_BYTES..)?;
+        let tcp = attribute(attribute(attributes, CTA_PROTOINFO)?, CTA_PROTOINFO_TCP)?;
+        let tcp_state = *attribute(tcp, CTA_PROTOINFO_TCP_STATE)?.first()?;
+        let state = match tcp_state {
+            ..TCP_CONNTRACK_ESTABLISHED => return None,
+            TCP_CONNTRACK_ESTABLISHED => ConnectionState::Open,
+            TCP_CONNTRACK_FIN_WAIT | TCP_CONNTRACK_CLOSE_WAIT => ConnectionState::HalfClosed,
+            _ => ConnectionState::Closed,
+        };
+        let seconds_left = u32::from_be_bytes(*attribute(attributes, CTA_TIMEOUT)?.first_chunk()?);
+        Some(Connection {
             client: original.source,
+            destination: original.destination,
             server: reply.source,
-            is_forwarded: reply.source != original.destination,
-            is_open: state == TCP_CONNTRACK_ESTABLISHED,
+            state,
+            silence: timeouts.silence(tcp_state, seconds_left),
+            payload: payload(attributes, original.source.is_ipv4()),
         })
     })
+}
+
+/// The bytes of an entry's packets in both directions, less their headers.
+fn payload(attributes: &[u8], is_ipv4: bool) -> Option<i128> {
+    let header_bytes = if is_ipv4 { IPV4_HEADER_BYTES } else { IPV6_HEADER_BYTES } + TCP_HEADER_BYTES;
+    let mut total = 0;
+    for direction in [CTA_COUNTERS_ORIG, CTA_COUNTERS_REPLY] {
+        let counters = attribute(attributes, direction)?;
+        let packets = u64::from_be_bytes(*attribute(counters, CTA_COUNTERS_PACKETS)?.first_chunk()?);
+        let bytes = u64::from_be_bytes(*attribute(counters, CTA_COUNTERS_BYTES)?.first_chunk()?);
+        total += i128::from(bytes) - i128::from(packets) * header_bytes;
+    }
+    Some(total)
 }
 
 /// The selected entries of the conntrack table.

@@ -40,7 +40,7 @@ mod tap_watch;
 mod topology;
 
 pub use bridges::{Bridges, USE_ANOTHER_POOL};
-pub use conntrack::{Connection, tcp_connections};
+pub use conntrack::{Connection, ConnectionState, tcp_connections};
 pub use dnsmasq::SavedServers;
 pub use entrance::{Entrance, Entrances};
 pub use job_network::{JOB_RESOLVER, JobNetwork};

@@ -1,4 +1,5 @@
-//! Turns on the packet forwarding that NAT and published ports need, and restores the settings afterwards.
+//! Turns on the packet forwarding that NAT and published ports need, and the counters that `idle=` needs. Restores the
+//! settings afterwards.
 //!
 //! A host that forwards by its administrator's choice is left alone. On any other host, forwarding is turned on and the
 //! ruleset restricts it to guests' traffic. IPv4 forwarding is set per interface, so `net.ipv4.ip_forward` still
@@ -18,12 +19,13 @@ use std::path::{Path, PathBuf};
 const ROOT: &str = "/proc/sys/net";
 const IPV4_FORWARDING: &str = "ipv4/ip_forward";
 const IPV6_FORWARDING: &str = "ipv6/conf/all/forwarding";
+const CONNECTION_COUNTERS: &str = "netfilter/nf_conntrack_acct";
 /// The original values, in the data directory.
 const JOURNAL: &str = "sysctls.json";
 /// RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF report new interfaces and changes to forwarding.
 const NETCONF_GROUPS: &[u32] = &[24, 25];
 
-fn read(setting: &str) -> Option<String> {
+pub(super) fn read(setting: &str) -> Option<String> {
     std::fs::read_to_string(Path::new(ROOT).join(setting)).ok().map(|value| value.trim().to_owned())
 }
 
@@ -107,6 +109,9 @@ impl Sysctls {
         // Connections to a published port on 127.0.0.1 leave through the bridge.
         for (id, _) in topology.publishing_pools().filter(|(_, pool)| pool.network.is_ipv4()) {
             plan.values.push((format!("ipv4/conf/{}/route_localnet", names.bridge(id)), "1"));
+        }
+        if !topology.may_sleep.is_empty() {
+            plan.values.push((CONNECTION_COUNTERS.to_owned(), "1"));
         }
         plan
     }

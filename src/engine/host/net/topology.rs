@@ -19,6 +19,8 @@ pub struct Topology {
     pub migrated: BTreeMap<u64, MigratedGuest>,
     /// The first cards of the VMs with published ports that sleep on this host, or are falling asleep or waking.
     pub sleepers: BTreeMap<u64, Guest>,
+    /// The VMs with `idle=` that run on this host. Only the kernel's counters tell their data from keepalives.
+    pub may_sleep: BTreeSet<u64>,
     pub overlay: Overlay,
 }
 

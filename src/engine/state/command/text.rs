@@ -367,6 +367,8 @@ impl fmt::Display for VmReport {
             VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::Idle => f.write_str("idle"),
+            // The use may name the guest's peers, which are private.
+            VmReport::KeptAwake { .. } => f.write_str("kept-awake"),
             VmReport::FileSystems(all) => write!(f, "file-systems count={}", all.len()),
             VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),
             VmReport::Wake => f.write_str("wake"),

@@ -273,6 +273,8 @@ pub enum VmReport {
     GrowFailed { bytes: u64 },
     /// The guest has measured its file systems.
     FileSystems(Vec<crate::vm::file_systems::FileSystem>),
+    /// Another use now keeps a VM with `idle=` awake.
+    KeptAwake { by: String },
 }
 
 impl VmReport {
@@ -295,6 +297,7 @@ impl VmReport {
             VmReport::CloudInit(report) if !report.warnings.is_empty() => RULES_VOLUMES,
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::FileSystems(_)
+            | VmReport::KeptAwake { .. }
             | VmReport::GrowFailed { .. }
             | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,

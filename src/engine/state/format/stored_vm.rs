@@ -144,6 +144,8 @@ pub(crate) struct StoredVm {
     data_places: Option<Arc<LastBoot>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     file_systems: Arc<[FileSystem]>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    kept_awake_by: Option<Arc<str>>,
 }
 
 impl StoredVm {
@@ -234,6 +236,7 @@ impl From<StoredVm> for Vm {
                 resumed: stored.resumed,
                 template: stored.template,
                 file_systems: stored.file_systems,
+                kept_awake_by: stored.kept_awake_by,
             },
             retries: Retries {
                 failures: stored.failures,
@@ -294,6 +297,7 @@ impl From<Vm> for StoredVm {
             data_places: vm.last_boot,
             service: vm.run.service,
             file_systems: vm.run.file_systems,
+            kept_awake_by: vm.run.kept_awake_by,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,

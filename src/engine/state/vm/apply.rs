@@ -158,6 +158,7 @@ pub(crate) fn vm_report(
             }
             change
         }
+        VmReport::KeptAwake { by } => return Ok(sleep::record_use(tx, vm, by)),
         VmReport::Idle => sleep::fall_asleep(tx, &mut vm),
         VmReport::Hardware(hardware) => {
             hardware.check()?;

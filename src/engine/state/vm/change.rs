@@ -46,7 +46,7 @@ pub(super) fn set_vm(
     };
     let spec = Arc::new(vm.spec.with_changes(&changes.resolved(&vm.spec)?));
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
-    check_no_cycle(tx.state, vm.id, name.as_deref(), &spec)?;
+    check_no_cycle(tx.state, vm.id, &vm.owner, name.as_deref(), &spec)?;
     let mut change = vm.set(name, spec)?;
     vm.forget_revoked_secrets(tx.state);
     if changes.service.mounts.is_some() && !has_mounted_volumes(vm) {
@@ -94,7 +94,7 @@ pub(crate) fn redefine(
         return Ok(Reply::Unchanged);
     }
     prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish }, false)?;
-    check_no_cycle(tx.state, vm.id, old.name.as_deref(), &spec)?;
+    check_no_cycle(tx.state, vm.id, &vm.owner, old.name.as_deref(), &spec)?;
     vm.set(old.name.clone(), spec)?;
     vm.forget_revoked_secrets(tx.state);
     vm.fit_change_to_memory(tx.state.rules())?;

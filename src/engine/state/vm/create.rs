@@ -83,7 +83,7 @@ pub(crate) fn admit_vm(
     spec.mac.map_or(Ok(()), |mac| tx.state.vms.check_mac_free(mac))?;
     let id = tx.state.vms.next_id()?;
     check_secrets(tx, owner, None, &spec)?;
-    check_no_cycle(tx.state, id, vm_name, &spec)?;
+    check_no_cycle(tx.state, id, owner, vm_name, &spec)?;
     check_low_ports(tx.state, tx.user(), &spec.publish, &[])?;
     tx.state.vms.check_ports_free(id, &spec.publish)?;
     check_service_ports(tx.state, &spec.publish)?;

@@ -117,6 +117,7 @@ impl Vm {
                 | VmReport::SnapshotDue { .. }
                 | VmReport::ExpiryDue
                 | VmReport::Idle
+                | VmReport::KeptAwake { .. }
                 | VmReport::Wake
                 | VmReport::GrowFailed { .. }
                 | VmReport::FileSystems(_)

@@ -44,6 +44,8 @@ pub struct Run {
     pub template: Option<(crate::VmId, crate::SnapshotId)>,
     /// They pass to the next generation, so that a service that fails on a full disk keeps its warning.
     pub file_systems: Arc<[super::file_systems::FileSystem]>,
+    /// With `idle=`: the use that its node has reported last.
+    pub kept_awake_by: Option<Arc<str>>,
 }
 
 impl Run {

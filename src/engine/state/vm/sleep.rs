@@ -106,6 +106,15 @@ impl Vm {
         Some(format!("it cannot sleep: {reason}"))
     }
 
+    /// The current or last use of a running VM with `idle=`.
+    pub fn kept_awake_by(&self) -> Option<&str> {
+        let is_awake = self.actual == ActualState::Running && !self.is_falling_asleep();
+        if !is_awake || self.spec.serving.sleeps_after_ms().is_none() {
+            return None;
+        }
+        self.run.kept_awake_by.as_deref()
+    }
+
     /// Whether a wake would succeed now. The message is the one that a failed wake records.
     pub fn check_wake(&self, state: &State) -> Result<(), Refusal> {
         plan_wake(state, &mut self.clone()).map(drop)
@@ -118,6 +127,17 @@ impl Vm {
         }
         VmTransition::Changed(EventKind::trouble(message))
     }
+}
+
+/// The report `KeptAwake`. It has no event and leaves the version alone, because no user has changed anything.
+pub(super) fn record_use(tx: &mut Transaction<'_>, mut vm: Vm, by: &str) -> Reply {
+    let by = Some(truncate_message(by, ERROR_BYTES_MAX));
+    if vm.run.kept_awake_by == by {
+        return Reply::Unchanged;
+    }
+    vm.run.kept_awake_by = by;
+    tx.state.vms.annotate(tx.cx, vm);
+    Reply::Done
 }
 
 /// The report `Idle`.

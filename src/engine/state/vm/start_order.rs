@@ -1,23 +1,47 @@
 //! `after=`: the order in which VMs start. The VM's node does the waiting.
 
-use crate::{ActualState, HealthState, Node, State, Vm, VmId, VmSpec};
+use crate::rules::RULES_CALLS;
+use crate::{AccessTarget, ActualState, HealthState, Node, Permission, State, Vm, VmId, VmSpec};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 
+impl State {
+    /// The VM that a name in `after=` stands for, in a VM of this owner. A VM that the owner may not use counts as
+    /// missing, so that `after=` can neither wake nor reveal it.
+    pub fn predecessor(&self, owner: &str, name: &str) -> Option<&Vm> {
+        let other = self.vms.named(name)?;
+        let target = AccessTarget::Vm(other.id);
+        // One owner's VMs keep their order after that user is deleted or made a viewer.
+        let is_own = *other.owner == *owner && self.is_visible_to(owner, target);
+        (is_own || self.may(owner, target, Permission::Use)).then_some(other.as_ref())
+    }
+}
+
 /// Refuses a name and a spec with which the VM would wait for itself.
-pub(super) fn check_no_cycle(state: &State, id: VmId, name: Option<&str>, spec: &VmSpec) -> Result<(), Refusal> {
+pub(super) fn check_no_cycle(
+    state: &State,
+    id: VmId,
+    owner: &str,
+    name: Option<&str>,
+    spec: &VmSpec,
+) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     for first in &spec.service.after {
-        let mut pending = vec![first.as_str()];
-        while let Some(next) = pending.pop() {
+        let mut pending = vec![(owner, first.as_str())];
+        while let Some((named_by, next)) = pending.pop() {
             if Some(next) == name {
                 return Err(Refusal::invalid(format!(
                     "invalid after={first}: with it, '{next}' would wait for itself"
                 )));
             }
+            let found = if state.rules() >= RULES_CALLS {
+                state.predecessor(named_by, next)
+            } else {
+                state.vms.named(next).map(AsRef::as_ref)
+            };
             // The stored VM may have another name.
-            if let Some(other) = state.vms.named(next).filter(|other| other.id != id && seen.insert(other.id)) {
-                pending.extend(other.spec.service.after.iter().map(String::as_str));
+            if let Some(other) = found.filter(|other| other.id != id && seen.insert(other.id)) {
+                pending.extend(other.spec.service.after.iter().map(|after| (&*other.owner, after.as_str())));
             }
         }
     }
@@ -32,7 +56,7 @@ impl Vm {
             return None;
         }
         let mut names = self.spec.service.after.iter().map(String::as_str);
-        names.find(|name| state.vms.named(name).is_some_and(|other| !other.is_serving(state)))
+        names.find(|name| state.predecessor(&self.owner, name).is_some_and(|other| !other.is_serving(state)))
     }
 
     fn is_serving(&self, state: &State) -> bool {

@@ -16,7 +16,7 @@ mod redact;
 pub use redact::AuditView;
 
 use super::replica::AppliedRecord;
-use blixard_engine_state::{Command, HookVerb};
+use blixard_engine_state::{Command, HookVerb, VmReport};
 use blixard_util::blocking;
 use blixard_util::task::TaskKind;
 use files::SegmentWriter;
@@ -196,11 +196,16 @@ impl AuditRecorder {
 
 const WRITER_STOPPED: &str = "the audit trail can no longer be written";
 
-/// Is this a successful lease renewal or move of a hook's cursor? There are tens of thousands a day, and they are not
-/// audited.
+/// Is this a successful lease renewal, move of a hook's cursor, or report of a VM's use? There are tens of thousands a
+/// day, and they are not audited.
 fn is_routine(step: &AppliedRecord) -> bool {
     let routine = |command: &Command| {
-        matches!(command, Command::LeaseRenew { .. } | Command::Hook { verb: HookVerb::Delivered { .. }, .. })
+        matches!(
+            command,
+            Command::LeaseRenew { .. }
+                | Command::Hook { verb: HookVerb::Delivered { .. }, .. }
+                | Command::VmReport { report: VmReport::KeptAwake { .. }, .. }
+        )
     };
     step.outcome.is_ok() && step.entry.commands.iter().all(routine)
 }

@@ -295,6 +295,11 @@ mod soak {
         }
 
         #[test]
+        fn work_in_progress_keeps_a_vm_awake_and_stale_connections_do_not() {
+            run(with_outside, 1, "sleep-work");
+        }
+
+        #[test]
         fn postgresql_keeps_its_rows() {
             assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
             run(local, 2, "postgres");
