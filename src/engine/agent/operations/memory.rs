@@ -9,7 +9,7 @@ use blixard_engine_volumes::{Result, VolumeDriver, VolumeError, VolumeRef};
 use blixard_text::hex;
 use blixard_util::blocking;
 use bytes::Bytes;
-use futures::{StreamExt, TryFutureExt, stream};
+use futures::{Stream, StreamExt, TryFutureExt, stream};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use std::fs::File;
@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -68,13 +69,14 @@ pub(crate) async fn save(
     let mut hash = Checksum::new(rules >= RULES_VOLUME_LIFECYCLE);
     let header_sha256 = hex(Sha256::digest(&header));
     let mut bytes = 0;
-    let chunks = stream::iter([Ok(header)]).chain(stream::try_unfold(socket, read_chunk)).map(|chunk| {
+    let failed = CancellationToken::new();
+    let chunks = stream::iter([Ok(header)]).chain(read_chunks(socket, &failed)).map(|chunk| {
         let chunk = chunk?;
         hash.update(&chunk);
         bytes += chunk.len() as u64;
         if bytes > limit { Err(io::Error::other("QEMU sent more than the guest's memory").into()) } else { Ok(chunk) }
     });
-    let saving = instance.save_memory(other_end.into_std()?.into()).err_into();
+    let saving = instance.save_memory(other_end.into_std()?.into()).inspect_err(|_| failed.cancel()).err_into();
     // If storing fails, so does QEMU, with a less helpful message.
     let (stored, saved) = tokio::join!(driver.store_memory(volume, id, chunks.boxed()), saving);
     stored.and(saved)?;
@@ -82,6 +84,12 @@ pub(crate) async fn save(
         Checksum::Sha256(_) => MemoryFile { bytes, sha256: hash.print(), xxh3: None },
         Checksum::Xxh3(_) => MemoryFile { bytes, sha256: header_sha256, xxh3: Some(hash.print()) },
     })
+}
+
+/// Ends early if the save has failed. QEMU keeps its end of the socket after a `migrate` that it has refused, and after
+/// a `getfd` that it has answered too late. The guest would stay paused until the timeout, which would hide the cause.
+fn read_chunks(socket: UnixStream, failed: &CancellationToken) -> impl Stream<Item = io::Result<Bytes>> {
+    stream::try_unfold(socket, read_chunk).take_until(failed.cancelled())
 }
 
 async fn read_chunk(mut socket: UnixStream) -> io::Result<Option<(Bytes, UnixStream)>> {
@@ -170,4 +178,17 @@ pub(crate) async fn open(
 
 fn damaged() -> VolumeError {
     VolumeError::Missing("it is damaged: its checksum does not match".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_save_does_not_wait_for_qemu_to_close_its_socket() {
+        let (socket, _kept_by_qemu) = UnixStream::pair().unwrap();
+        let failed = CancellationToken::new();
+        let (chunks, ()) = tokio::join!(read_chunks(socket, &failed).count(), async { failed.cancel() });
+        assert_eq!(chunks, 0, "a timeout would be an item");
+    }
 }
