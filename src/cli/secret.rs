@@ -27,17 +27,19 @@ pub enum SecretCommand {
     Create {
         /// The secret's name
         name: String,
-        /// Guests then get a placeholder, and only their requests to these hosts get the value
+        /// Guests then get a placeholder, and only their requests to these hosts get the value. With
+        /// query=NAME or path=/PREFIX, that place in a URL gets it too
         #[arg(value_name = "hosts=NAME,...")]
-        hosts: Option<String>,
+        attributes: Vec<String>,
     },
     /// Create a secret or replace its value, with the exact bytes of standard input: at most 1 MiB
     Set {
         /// The secret's name; a job gets it with secret=VARIABLE:NAME
         name: String,
-        /// Guests then get a placeholder, and only their requests to these hosts get the value
+        /// Guests then get a placeholder, and only their requests to these hosts get the value. With
+        /// query=NAME or path=/PREFIX, that place in a URL gets it too
         #[arg(value_name = "hosts=NAME,...")]
-        hosts: Option<String>,
+        attributes: Vec<String>,
         /// For admins: replace the value of another user's secret, which that user's jobs then receive
         #[arg(long)]
         any_owner: bool,
@@ -46,11 +48,11 @@ pub enum SecretCommand {
 
 pub(super) async fn run(client: &Cluster, command: &SecretCommand) -> Result<(), Failure> {
     match command {
-        SecretCommand::Create { name, hosts } => match client.find::<Secret>(&directory(name)?).await? {
+        SecretCommand::Create { name, attributes } => match client.find::<Secret>(&directory(name)?).await? {
             Some(_) => Err(Failure::Secret(format!("secret '{name}' exists; 'blixard secret set' replaces its value"))),
-            None => set(client, name, hosts.as_deref(), false).await,
+            None => set(client, name, attributes, false).await,
         },
-        SecretCommand::Set { name, hosts, any_owner } => set(client, name, hosts.as_deref(), *any_owner).await,
+        SecretCommand::Set { name, attributes, any_owner } => set(client, name, attributes, *any_owner).await,
     }
 }
 
@@ -58,17 +60,19 @@ fn directory(name: &str) -> Result<String, Failure> {
     name::check(name).map(|()| format!("secrets/{name}")).map_err(|refusal| Failure::Secret(refusal.message))
 }
 
-async fn set(client: &Cluster, name: &str, hosts: Option<&str>, any_owner: bool) -> Result<(), Failure> {
+async fn set(client: &Cluster, name: &str, words: &[String], any_owner: bool) -> Result<(), Failure> {
     let path = format!("{}/value", directory(name)?);
-    if hosts.is_some_and(|word| !word.starts_with("hosts=")) {
+    if !words.iter().all(|word| matches!(word.split_once('='), Some(("hosts" | "query" | "path", _)))) {
         // The word may be the value, so the message does not repeat it.
-        return Err(Failure::Secret(format!("only hosts= may follow the name; use: blixard secret set {name} < FILE")));
+        return Err(Failure::Secret(format!(
+            "only hosts=, query= or path= may follow the name; use: blixard secret set {name} < FILE"
+        )));
     }
-    let hosts = hosts.map(quote_attribute);
+    let attributes = Vec::from_iter(words.iter().map(|word| quote_attribute(word))).join(" ");
     let value = read_value(name)?;
     let file = match client.ninep().open(&path, open::WRITE_ONLY).await {
         Err(error) if error.is_refused_with(Code::NotFound) => {
-            create(client, name, hosts.as_deref().unwrap_or_default()).await?;
+            create(client, name, &attributes).await?;
             client.ninep().open(&path, open::WRITE_ONLY).await
         }
         opened => opened,
@@ -77,9 +81,9 @@ async fn set(client: &Cluster, name: &str, hosts: Option<&str>, any_owner: bool)
     if !any_owner {
         check_is_own(client, name).await?;
     }
-    if let Some(hosts) = hosts {
+    if !attributes.is_empty() {
         // This comes first, so that no guest can get the new value.
-        write_line(client, &format!("secrets/{name}/ctl"), &format!("set {hosts}")).await?;
+        write_line(client, &format!("secrets/{name}/ctl"), &format!("set {attributes}")).await?;
     }
     // Between two empty writes, the value is committed whole or not at all, and the outcome is reported.
     let empty: [&[u8]; 1] = [&[]];
@@ -102,9 +106,9 @@ async fn check_is_own(client: &Cluster, name: &str) -> Result<(), Failure> {
     )))
 }
 
-async fn create(client: &Cluster, name: &str, hosts: &str) -> Result<(), Failure> {
+async fn create(client: &Cluster, name: &str, attributes: &str) -> Result<(), Failure> {
     let file = client.ninep().open("secrets/new", open::WRITE_ONLY).await.map_err(at("secrets/new"))?;
-    match file.write(0, format!("name={name} {hosts}").as_bytes()).await {
+    match file.write(0, format!("name={name} {attributes}").as_bytes()).await {
         Err(error) if error.is_refused_with(Code::Exists) => Ok(()),
         written => written.map_err(at("secrets/new")),
     }

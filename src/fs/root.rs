@@ -13,13 +13,15 @@ use crate::core::json;
 use crate::core::views::{build, keyword, owned};
 use blixard_api::view;
 use blixard_engine_log::Role;
-use blixard_engine_state::ingress::parse_host;
+use blixard_engine_state::ingress::{ExternalAccount, parse_host};
 use blixard_engine_state::network::parse_network;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
 };
+use blixard_text::host::{self, HostPattern};
 use blixard_text::{Refusal, comma_list, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 use ipnetwork::IpNetwork;
+use std::net::SocketAddr;
 
 pub(super) static LAYOUT: Layout = Layout {
     files: FILES,
@@ -213,6 +215,11 @@ static VERBS: &[Verb] = &[
             "egress-private",
             "domain",
             "acme",
+            "acme-eab",
+            "acme-budget",
+            "proxy",
+            "proxy-resolves",
+            "no-proxy",
         ],
         help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool; \
                private=yes|no keeps the data of jobs and VMs to their owners and admins; \
@@ -221,7 +228,11 @@ static VERBS: &[Verb] = &[
                records no more; resident-jobs=N is how many ended jobs stay in memory; \
                egress-private=NETWORK,... lists the private networks that names in egress= may lead to; \
                domain=NAME gives each VM with http= a name in it; \
-               acme=URL or acme=letsencrypt orders their certificates there, and accepts its terms",
+               acme=URL or acme=letsencrypt orders their certificates there, and accepts its terms; \
+               acme-eab=KEY_ID:SECRET binds the account there to an external one, whose HMAC key is in that secret; \
+               acme-budget=N is how many new names in the domain get a certificate in a week, and 0 is the default; \
+               proxy=http://HOST:PORT is the way to names in egress= and to the ACME server, except for those in \
+               no-proxy=NAME,...; proxy-resolves=yes leaves it to the proxy which addresses those names may lead to",
         action: VerbAction::Command(set),
     },
 ];
@@ -240,6 +251,37 @@ fn parse_directory(text: &str) -> Result<String, Refusal> {
     }
 }
 
+/// Returns `HOST:PORT`. The text may contain a password, so the messages do not repeat it.
+fn parse_proxy(text: &str) -> Result<String, Refusal> {
+    if text.contains('@') {
+        return Err(Refusal::invalid("invalid proxy: a password is not supported; admit the nodes by their addresses"));
+    }
+    let address = text.strip_prefix("http://").unwrap_or(text);
+    let address = address.strip_suffix('/').unwrap_or(address);
+    let (name, port) = address.rsplit_once(':').unwrap_or_default();
+    let has_host = host::normalize(name).is_some() || address.parse::<SocketAddr>().is_ok();
+    if text.is_empty() || has_host && matches!(port.parse::<u16>(), Ok(1..)) {
+        return Ok(address.to_owned());
+    }
+    Err(Refusal::invalid("invalid proxy: give http://HOST:PORT, such as http://proxy.example:3128"))
+}
+
+fn parse_direct_name(text: &str) -> Result<HostPattern, Refusal> {
+    let pattern: HostPattern = text.parse()?;
+    if pattern.port.is_some() {
+        return Err(Refusal::invalid("invalid host: give NAME or *.NAME, without a port"));
+    }
+    Ok(pattern)
+}
+
+/// A key that was given by mistake must not reach the log.
+fn parse_binding(text: &str) -> Result<String, Refusal> {
+    if !text.is_empty() {
+        text.parse::<ExternalAccount>()?;
+    }
+    Ok(text.to_owned())
+}
+
 fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = SettingsChanges {
         network_services: attributes.parsed("network-services", yes_no::parse)?,
@@ -253,11 +295,17 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         domain: attributes
             .parsed("domain", |text| if text.is_empty() { Ok(String::new()) } else { parse_host(text) })?,
         acme: attributes.parsed("acme", parse_directory)?,
+        acme_eab: attributes.parsed("acme-eab", parse_binding)?,
+        acme_budget: attributes.number("acme-budget")?,
+        proxy: attributes.parsed("proxy", parse_proxy)?,
+        proxy_resolves: attributes.parsed("proxy-resolves", yes_no::parse)?,
+        no_proxy: attributes.parsed("no-proxy", |text| comma_list::parse(text, parse_direct_name))?,
     };
     if changes == SettingsChanges::default() {
         return Err(Refusal::invalid(
             "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no, or \
-             history-keep=, history-size=, resident-jobs=, egress-private=, domain= or acme=",
+             history-keep=, history-size=, resident-jobs=, egress-private=, domain=, acme= or proxy=; \
+             reading ctl lists all",
         ));
     }
     Ok(Command::SettingsSet { changes })
@@ -368,6 +416,11 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
         egress_private: comma_list::print_any(&settings.egress_private),
         domain: owned(settings.domain.as_deref()),
         acme: owned(settings.acme.as_deref()),
+        acme_eab: settings.acme_eab.as_ref().map(ToString::to_string),
+        acme_budget: state.acme_budget().map(|budget| budget.to_string()),
+        proxy: settings.proxy.as_ref().map(|address| format!("http://{address}")),
+        proxy_resolves: settings.proxy_resolves.then(|| yes_no::print(true).to_owned()),
+        no_proxy: comma_list::print_any(&settings.no_proxy),
     })
 }
 
@@ -414,7 +467,12 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("resident-jobs", view.resident_jobs)
         .optional_line("egress-private", view.egress_private)
         .optional_line("domain", view.domain)
-        .optional_line("acme", view.acme);
+        .optional_line("acme", view.acme)
+        .optional_line("acme-eab", view.acme_eab)
+        .optional_line("acme-budget", view.acme_budget)
+        .optional_line("proxy", view.proxy)
+        .optional_line("proxy-resolves", view.proxy_resolves)
+        .optional_line("no-proxy", view.no_proxy);
     Ok(text.print())
 }
 

@@ -4,6 +4,7 @@
 //! and a new field needs `#[serde(default)]`. If an older gateway must not ignore a change, raise [`VERSION`].
 
 use crate::egress::policy::Policy;
+use blixard_text::url_place::UrlPlace;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -44,8 +45,8 @@ pub enum Question {
     Address { guest: String, vm: String },
     /// [`Credentials`] for a host of one of the guest's secrets.
     Certificate { guest: String, host: String, port: u16 },
-    /// The `Vec<u8>` that replaces a placeholder in a request to this host.
-    Value { guest: String, secret: String, host: String, port: u16 },
+    /// The `Vec<u8>` that replaces a placeholder in a request to this host. `url_place` is set if it is in the URL.
+    Value { guest: String, secret: String, host: String, port: u16, url_place: Option<UrlPlace> },
 }
 
 /// A server's certificate chain and private key, as PEM.

@@ -25,6 +25,7 @@ pub mod sql;
 pub mod ssh_key;
 pub mod time;
 pub mod typography;
+pub mod url_place;
 pub mod userdata;
 pub mod why;
 pub mod yes_no;

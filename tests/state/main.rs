@@ -6,6 +6,7 @@ mod adapters;
 mod archive;
 mod arrays;
 mod boot;
+mod certificates;
 mod clocks;
 mod clones;
 mod cluster;

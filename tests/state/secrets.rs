@@ -9,8 +9,11 @@ use blixard::engine::state::job::spec::JobSecret;
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_SHARING;
 use blixard::engine::state::secret::{Secret, WrappedKey};
-use blixard::engine::state::{Command, JobSpec, KeyVerb, NodeVerb, Principal, Reply, Role, SecretVerb};
+use blixard::engine::state::{
+    Command, JobSpec, KeyVerb, NodeVerb, Principal, Reply, Role, SecretVerb, SettingsChanges,
+};
 use blixard::text::Code;
+use blixard::text::url_place::UrlPlace;
 
 fn secret(name: &str, verb: SecretVerb) -> Command {
     Command::Secret { name: name.to_owned(), verb }
@@ -73,6 +76,37 @@ fn job_with(variable: &str, name: &str) -> Command {
     let env = vec![("TAKEN".to_owned(), String::new())].into();
     let spec = JobSpec { secrets: vec![wanted].into(), env, ..job_spec() };
     Command::JobNew { request: Box::new(spec.into()), key: None }
+}
+
+#[test]
+fn only_the_owner_names_a_place_in_urls_and_only_with_hosts() {
+    let (mut cluster, _) = with_token();
+    let place = UrlPlace::Query("key".to_owned());
+    let name_place = |hosts| secret("token", SecretVerb::SetUrlPlace { hosts, place: Some(place.clone()) });
+    assert_eq!(cluster.submit_err(user("ann"), name_place(None)).0, Code::Invalid);
+    cluster.submit_ok(user("ann"), name_place(Some(vec!["api.example".parse().unwrap()])));
+    assert_eq!(token(&cluster).url_place.as_ref(), Some(&place));
+    assert_eq!(cluster.submit_ok(user("ann"), name_place(None)), Reply::Unchanged);
+    for other in ["root", "bob"] {
+        assert_eq!(cluster.submit_err(user(other), name_place(None)).0, Code::Denied);
+    }
+    cluster.submit_ok(user("ann"), secret("token", SecretVerb::SetUrlPlace { hosts: None, place: None }));
+    assert!(token(&cluster).url_place.is_none() && !token(&cluster).hosts.is_empty());
+}
+
+#[test]
+fn an_external_account_takes_only_the_admins_own_secret_and_keeps_it() {
+    let (mut cluster, key) = with_token();
+    cluster.submit_ok(user("root"), secret("eab", SecretVerb::Create));
+    set(&mut cluster, "root", &key, "eab", &[b"key"]).unwrap();
+    let bind = |text: &str| Command::SettingsSet {
+        changes: SettingsChanges { acme_eab: Some(text.to_owned()), ..SettingsChanges::default() },
+    };
+    assert_eq!(cluster.submit_err(user("root"), bind("id:token")).0, Code::Denied);
+    cluster.submit_ok(user("root"), bind("id:eab"));
+    assert_eq!(cluster.submit_err(user("root"), secret("eab", SecretVerb::Delete)).0, Code::Busy);
+    cluster.submit_ok(user("root"), bind(""));
+    cluster.submit_ok(user("root"), secret("eab", SecretVerb::Delete));
 }
 
 #[test]

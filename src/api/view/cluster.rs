@@ -67,6 +67,16 @@ pub struct ClusterStatus {
     pub domain: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub acme: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub acme_eab: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub acme_budget: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub proxy_resolves: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub no_proxy: Option<String>,
 }
 
 /// `/me`: the caller.

@@ -15,6 +15,12 @@ pub struct Secret {
     pub version: u64,
     /// The hosts that the gateway may send it to.
     pub hosts: Vec<String>,
+    /// The query parameter in which the gateway may send it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub query: Option<String>,
+    /// The start of the path after which the gateway may send it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub path: Option<String>,
     /// The cluster key that encrypts it.
     pub key: Option<String>,
     pub writing: bool,

@@ -1,11 +1,13 @@
 //! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
 use super::archive::emit::switch_history;
-use super::rules::{RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
+use super::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
 use super::{EventKind, ObjectKind, Reply, State, Subject};
+use crate::ingress::ExternalAccount;
 use crate::machine::transaction::Transaction;
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::RULES_VOLUME_LIFECYCLE;
+use blixard_text::host::HostPattern;
 use blixard_text::{Refusal, size};
 use blixard_util::added;
 use ipnetwork::IpNetwork;
@@ -46,6 +48,20 @@ pub struct ClusterSettings {
     /// The URL of the ACME directory that certificates for those names come from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_eab: Option<ExternalAccount>,
+    /// See [`State::acme_budget`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) acme_budget: Option<u32>,
+    /// The `HOST:PORT` of the HTTP proxy through which nodes reach the names in `egress=` and the ACME server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    /// Whether the proxy is given names, so that it alone decides which addresses guests may reach.
+    #[serde(skip_serializing_if = "added::is_default")]
+    pub proxy_resolves: bool,
+    /// The names that are reached without the proxy.
+    #[serde(skip_serializing_if = "added::is_default")]
+    pub no_proxy: Vec<HostPattern>,
 }
 
 impl ClusterSettings {
@@ -98,6 +114,18 @@ pub struct SettingsChanges {
     pub domain: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme: Option<String>,
+    /// `KEY_ID:SECRET`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_eab: Option<String>,
+    /// 0 restores the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_budget: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy_resolves: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_proxy: Option<Vec<HostPattern>>,
 }
 
 impl SettingsChanges {
@@ -107,8 +135,15 @@ impl SettingsChanges {
             == SettingsChanges::default()
     }
 
+    fn changes_proxy(&self) -> bool {
+        self.proxy.is_some() || self.proxy_resolves.is_some() || self.no_proxy.is_some()
+    }
+
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
+        if self.acme_eab.is_some() || self.acme_budget.is_some() || self.changes_proxy() {
+            return RULES_CALLS;
+        }
         if self.egress_private.is_some() || self.domain.is_some() || self.acme.is_some() {
             return RULES_VOLUME_LIFECYCLE;
         }
@@ -140,11 +175,30 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
     if changes.egress_private.as_ref().is_some_and(|networks| networks.len() > ALLOW_RULES_MAX) {
         return Err(Refusal::invalid(format!("invalid egress-private=: the limit is {ALLOW_RULES_MAX} networks")));
     }
+    if changes.no_proxy.as_ref().is_some_and(|names| names.len() > ALLOW_RULES_MAX) {
+        return Err(Refusal::invalid(format!("invalid no-proxy=: the limit is {ALLOW_RULES_MAX} names")));
+    }
+    if changes.acme_budget == Some(1) {
+        return Err(Refusal::invalid("invalid acme-budget=1: private names get half of it, so the minimum is 2"));
+    }
+    let acme_eab = match changes.acme_eab.as_deref() {
+        None => tx.state.settings.acme_eab.clone(),
+        Some("") => {
+            // The same binding, set again, then creates a new account.
+            tx.state.ingress.account = None;
+            None
+        }
+        Some(text) => {
+            let binding: ExternalAccount = text.parse()?;
+            tx.state.secret_for(tx.user(), &binding.secret)?;
+            Some(binding)
+        }
+    };
     if let Some(domain) = &changes.domain {
         crate::ingress::check_domain(tx.state, domain)?;
     }
     // Even the same value repeats the failed orders at once.
-    let repeats_orders = changes.acme.is_some();
+    let repeats_orders = changes.acme.is_some() || changes.acme_eab.is_some();
     if repeats_orders {
         tx.state.ingress.forget_failures();
     }
@@ -159,6 +213,11 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         egress_private: changes.egress_private.unwrap_or(old.egress_private),
         domain: changes.domain.or(old.domain).filter(|domain| !domain.is_empty()),
         acme: changes.acme.or(old.acme).filter(|url| !url.is_empty()),
+        acme_eab,
+        acme_budget: changes.acme_budget.or(old.acme_budget).filter(|budget| *budget > 0),
+        proxy: changes.proxy.or(old.proxy).filter(|address| !address.is_empty()),
+        proxy_resolves: changes.proxy_resolves.unwrap_or(old.proxy_resolves),
+        no_proxy: changes.no_proxy.unwrap_or(old.no_proxy),
         ..old
     };
     if new == *tx.state.settings && !repeats_orders {

@@ -14,6 +14,7 @@ use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, S
 use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::comma_list;
 use blixard_text::host::HostPattern;
+use blixard_text::url_place::UrlPlace;
 use blixard_text::{Attr, Refusal};
 
 static FILES: &[FileDef] = &[
@@ -124,8 +125,9 @@ pub(super) static KIND: KindTable = KindTable {
 static VERBS: &[Verb] = &[
     Verb {
         name: "set",
-        attributes: &["hosts"],
-        help: "with hosts=NAME,... guests get a placeholder, and only their requests to these hosts get the value",
+        attributes: &["hosts", "query", "path"],
+        help: "with hosts=NAME,... guests get a placeholder, and only their requests to these hosts get the value; \
+               query=NAME or path=/PREFIX names the one place in a URL that gets it too, and an empty one removes that",
         action: VerbAction::Command(set),
     },
     Verb {
@@ -145,8 +147,23 @@ static KEY_VERBS: &[Verb] = &[Verb {
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let name = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?.name.clone();
-    let hosts = hosts(attributes)?.ok_or_else(|| Refusal::invalid("invalid set: give hosts=NAME,..."))?;
+    let hosts = hosts(attributes)?;
+    if attributes.text("query").is_some() || attributes.text("path").is_some() {
+        return Ok(Command::Secret { name, verb: SecretVerb::SetUrlPlace { hosts, place: url_place(attributes)? } });
+    }
+    let hosts =
+        hosts.ok_or_else(|| Refusal::invalid("invalid set: give hosts=NAME,..., query=NAME or path=/PREFIX"))?;
     Ok(Command::Secret { name, verb: SecretVerb::SetHosts { hosts } })
+}
+
+fn url_place(attributes: &Attributes<'_>) -> Result<Option<UrlPlace>, Refusal> {
+    let is_given = |key| attributes.text(key).is_some_and(|text| !text.is_empty());
+    match (is_given("query"), is_given("path")) {
+        (true, true) => Err(Refusal::invalid("invalid secret: it has one place in a URL; give query= or path=")),
+        (true, false) => attributes.parsed("query", UrlPlace::parse_query),
+        (false, true) => attributes.parsed("path", UrlPlace::parse_path),
+        (false, false) => Ok(None),
+    }
 }
 
 fn hosts(attributes: &Attributes<'_>) -> Result<Option<Vec<HostPattern>>, Refusal> {
@@ -160,14 +177,21 @@ fn delete(state: &State, id: u64) -> Option<Command> {
 fn usage(_state: &State) -> String {
     "# Write attr=value here, one secret per line; then write its value to secrets/NAME/value.\n\
      # name=NAME    letters a-z, digits, '.' and '-'; required\n\
-     # hosts=NAME,...  guests get a placeholder, and only their requests to these hosts get the value\n"
+     # hosts=NAME,...  guests get a placeholder, and only their requests to these hosts get the value\n\
+     # query=NAME   with hosts=, this query parameter gets the value too\n\
+     # path=/PREFIX  or else the path does, directly after this prefix\n"
         .to_owned()
 }
 
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &["name", "hosts"], "secrets/new")?;
+    let attributes = Attributes::new(attrs, &["name", "hosts", "query", "path"], "secrets/new")?;
     let missing = || Refusal::invalid("invalid secret: name= is missing; read secrets/new for its usage");
     let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
-    let verb = hosts(&attributes)?.map_or(SecretVerb::Create, |hosts| SecretVerb::CreateFor { hosts });
+    let verb = match (hosts(&attributes)?, url_place(&attributes)?) {
+        (None, None) => SecretVerb::Create,
+        (Some(hosts), None) => SecretVerb::CreateFor { hosts },
+        (Some(hosts), Some(place)) => SecretVerb::CreateForUrls { hosts, place },
+        (None, Some(_)) => return Err(Refusal::invalid("invalid secret: query= and path= need hosts=NAME,...")),
+    };
     Ok(Command::Secret { name: name.ok_or_else(missing)?, verb })
 }

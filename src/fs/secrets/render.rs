@@ -7,6 +7,7 @@ use blixard_api::view;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{SecretId, State};
 use blixard_fs_tree::gone;
+use blixard_text::url_place::UrlPlace;
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, time::rfc3339};
 
 fn key_id(secret: &Secret) -> Option<&str> {
@@ -30,6 +31,8 @@ fn view(state: &State, secret: &Secret) -> view::Secret {
         state: state_name(state, secret).into(),
         version: secret.version,
         hosts: strings(&secret.hosts),
+        query: owned(secret.url_place.as_ref().and_then(UrlPlace::query)),
+        path: owned(secret.url_place.as_ref().and_then(UrlPlace::path)),
         key: owned(key_id(secret)),
         writing: secret.staged.is_some(),
         error: lost.map(|id| format!("no node has the cluster key {id}")),
@@ -46,6 +49,8 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("state", view.state)
         .line("version", view.version)
         .optional_line("hosts", comma_list::print_any(&view.hosts))
+        .optional_line("query", view.query)
+        .optional_line("path", view.path)
         .optional_line("key", view.key)
         .optional_line("writing", view.writing.then_some("yes"))
         .optional_line("error", view.error)

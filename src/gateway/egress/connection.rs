@@ -2,6 +2,7 @@
 
 use super::dialer::{Dialer, in_time};
 use super::guest::{Guest, NOT_LISTED};
+use super::resolver::DNS_PORT;
 use super::{dns, hello, http};
 use crate::socket::{Socket, relay};
 use blixard_text::host::{HTTP_PORT, HTTPS_PORT, HostPattern};
@@ -28,7 +29,7 @@ pub(super) async fn serve(guest: Arc<Guest>, stream: TcpStream) -> io::Result<()
 
 async fn route(dialer: &Arc<Dialer>, client: Socket, target: SocketAddr) -> io::Result<()> {
     match target.port() {
-        dns::PORT => dns::serve_tcp(&dialer.guest, client, target.is_ipv4()).await,
+        DNS_PORT => dns::serve_tcp(&dialer.guest, client, target.is_ipv4()).await,
         HTTP_PORT => http::serve_plain(dialer.clone(), client, target).await,
         HTTPS_PORT => serve_tls(dialer, client, target).await,
         port => {
@@ -94,6 +95,7 @@ async fn name_at(guest: &Guest, target: SocketAddr) -> io::Result<String> {
     // The guest knows real addresses if a rule lets it reach another DNS server, or from before it had rules.
     for name in exact {
         if policy.allows(&name, target.port())
+            && !policy.is_resolved_by_proxy(&name)
             && let Ok(addresses) = in_time(guest.resolver.resolve(&name, &policy.resolvers)).await
             && addresses.contains(&target.ip())
         {

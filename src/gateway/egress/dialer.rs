@@ -2,11 +2,12 @@
 
 use super::guard::Forbidden;
 use super::guest::{Guest, NOT_LISTED};
-use super::policy::Policy;
+use super::policy::{Policy, Proxy};
+use super::tunnel;
 use crate::proxy::HANDSHAKE_TIMEOUT;
 use crate::socket::Socket;
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use std::io;
@@ -31,7 +32,8 @@ pub(super) struct Dialer {
 /// What the policy must go on allowing.
 struct Reached {
     name: String,
-    address: IpAddr,
+    /// None if the proxy has chosen it.
+    address: Option<IpAddr>,
     /// A websocket or a streamed reply may still depend on them.
     secrets: Vec<String>,
 }
@@ -50,9 +52,11 @@ impl Dialer {
     fn is_allowed_by(&self, policy: &Policy) -> bool {
         let Some(Reached { name, address, secrets }) = &*self.reached.lock() else { return true };
         let remaining = policy.secrets_for(name, self.port);
-        policy.allows(name, self.port)
-            && policy.guard.check(*address).is_ok()
-            && secrets.iter().all(|secret| remaining.contains(secret))
+        let is_address_allowed = match address {
+            Some(address) => policy.guard.check(*address).is_ok(),
+            None => policy.is_resolved_by_proxy(name),
+        };
+        policy.allows(name, self.port) && is_address_allowed && secrets.iter().all(|secret| remaining.contains(secret))
     }
 
     pub(super) async fn dial(&self, name: &str) -> io::Result<Socket> {
@@ -62,9 +66,36 @@ impl Dialer {
         if !policy.allows(name, *port) {
             return Err(guest.deny(destination, NOT_LISTED));
         }
+        let connected = match policy.proxy_for(name) {
+            Some(proxy) if proxy.resolves => {
+                in_time(self.tunnel(proxy, destination.clone())).await.map(|stream| (stream, None))
+            }
+            proxy => {
+                let addresses = self.checked_addresses(&policy, name).await?;
+                let connected = in_time(first_of(addresses, |address| self.connect(proxy, address))).await;
+                connected.map(|(stream, address)| (stream, Some(address)))
+            }
+        };
+        let through = if policy.proxy_for(name).is_some() { " through the proxy" } else { "" };
+        let (stream, address) =
+            connected.map_err(|error| guest.fail(&destination, format!("cannot connect to it{through}: {error}")))?;
+        let secrets = policy.secrets_for(name, *port);
+        *self.reached.lock() = Some(Reached { name: name.to_owned(), address, secrets });
+        // `revoked` has not seen a change that came during those waits.
+        if !self.is_allowed_by(&guest.policy()) {
+            return Err(guest.deny(destination, NOT_LISTED));
+        }
+        Socket::new(stream)
+    }
+
+    async fn checked_addresses(&self, policy: &Policy, name: &str) -> io::Result<Vec<IpAddr>> {
+        let Dialer { guest, port, .. } = self;
+        let destination = format!("{name}:{port}");
+        let hint =
+            if policy.proxy_for(name).is_some() { "; if only the proxy can, set proxy-resolves=yes" } else { "" };
         let resolved = in_time(guest.resolver.resolve(name, &policy.resolvers)).await;
         let mut addresses =
-            resolved.map_err(|error| guest.fail(&destination, format!("cannot resolve it: {error}")))?;
+            resolved.map_err(|error| guest.fail(&destination, format!("cannot resolve it: {error}{hint}")))?;
         addresses.truncate(ADDRESSES_MAX);
         for address in &addresses {
             policy.guard.check(*address).map_err(|reason| guest.deny(&destination, reason))?;
@@ -72,15 +103,31 @@ impl Dialer {
                 return Err(guest.deny(destination, Forbidden::Cluster));
             }
         }
-        let connected = in_time(connect_to_any(addresses, *port)).await;
-        let stream = connected.map_err(|error| guest.fail(&destination, format!("cannot connect to it: {error}")))?;
-        let secrets = policy.secrets_for(name, *port);
-        *self.reached.lock() = Some(Reached { name: name.to_owned(), address: stream.peer_addr()?.ip(), secrets });
-        // `revoked` has not seen a change that came during those waits.
-        if !self.is_allowed_by(&guest.policy()) {
-            return Err(guest.deny(destination, NOT_LISTED));
+        Ok(addresses)
+    }
+
+    async fn connect(&self, proxy: Option<&Proxy>, address: IpAddr) -> io::Result<TcpStream> {
+        let target = SocketAddr::new(address, self.port);
+        match proxy {
+            // Given the name, the proxy could find another address than the one that was checked.
+            Some(proxy) => self.tunnel(proxy, target.to_string()).await,
+            None => TcpStream::connect(target).await,
         }
-        Socket::new(stream)
+    }
+
+    /// An admin has chosen the proxy, so its own address needs no check.
+    async fn tunnel(&self, proxy: &Proxy, target: String) -> io::Result<TcpStream> {
+        let mut stream = match proxy.address.parse::<SocketAddr>() {
+            Ok(address) => TcpStream::connect(address).await?,
+            Err(_) => {
+                let (name, port) = proxy.address.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
+                let port: u16 = port.parse().map_err(io::Error::other)?;
+                let addresses = self.guest.resolver.resolve(name, &[]).await?;
+                first_of(addresses, |address| TcpStream::connect(SocketAddr::new(address, port))).await?.0
+            }
+        };
+        tunnel::open(&mut stream, &target).await?;
+        Ok(stream)
     }
 
     /// Succeeds only if the server has a trusted certificate for the name.
@@ -111,15 +158,21 @@ fn is_of_this_host(address: IpAddr) -> io::Result<bool> {
     }
 }
 
-async fn connect_to_any(addresses: Vec<IpAddr>, port: u16) -> io::Result<TcpStream> {
+/// The first connection that succeeds, and its address.
+async fn first_of<F: Future<Output = io::Result<TcpStream>>>(
+    addresses: Vec<IpAddr>,
+    connect: impl Fn(IpAddr) -> F,
+) -> io::Result<(TcpStream, IpAddr)> {
     let mut untried = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut failure = io::ErrorKind::NotFound.into();
     loop {
-        attempts.extend(untried.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
+        if let Some(address) = untried.next() {
+            attempts.push(connect(address).map_ok(move |stream| (stream, address)));
+        }
         tokio::select! {
             ended = attempts.next() => match ended {
-                Some(Ok(stream)) => return Ok(stream),
+                Some(Ok(connected)) => return Ok(connected),
                 Some(Err(error)) => failure = error,
                 None => return Err(failure),
             },

@@ -2,11 +2,15 @@
 
 use super::dialer::{Dialer, in_time};
 use super::guest::NOT_LISTED;
-use super::placeholder::{self, Substitutions};
+use super::masking::Masks;
+use super::placeholder;
+use super::url;
 use crate::protocol::{Credentials, Question};
 use crate::proxy::{self, Dialect, HTTP1, HTTP2, Request, Response, Scope, Session, Upstream};
 use crate::socket::{Socket, Stream};
+use blixard_text::host::HTTP_PORT;
 use hyper::{Method, StatusCode};
+use rustls::AlertDescription;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,6 +19,8 @@ use tokio_rustls::server::StartHandshake;
 
 /// A guest is near, so a small one does not slow it.
 const WINDOW_BYTES: u32 = 256 << 10;
+const TRUST_REMEDY: &str = "a program with its own list of authorities must be given the file in $SSL_CERT_FILE, \
+                            which is /etc/blixard/ca-bundle.crt in a VM";
 
 struct Forwarder {
     dialer: Arc<Dialer>,
@@ -55,7 +61,12 @@ pub(super) async fn intercept(dialer: Arc<Dialer>, client: StartHandshake<Socket
         Err(_) => protocols == [HTTP2],
     };
     let protocol = if is_http2 { HTTP2 } else { HTTP1 };
-    let client = Box::new(in_time(client.into_stream(proxy::server_config(key, &[protocol])?)).await?);
+    let client = match in_time(client.into_stream(proxy::server_config(key, &[protocol])?)).await {
+        Ok(client) => Box::new(client),
+        // If the server cannot be reached, that is the reason to keep.
+        Err(error) if server.is_err() => return Err(error),
+        Err(error) => return Err(guest.fail(format!("{name}:{port}"), why_handshake_failed(&error))),
+    };
     let session = Session::new(guest.tasks.clone());
     let scope = session.scope();
     let upstream = match server {
@@ -65,6 +76,20 @@ pub(super) async fn intercept(dialer: Arc<Dialer>, client: StartHandshake<Socket
     };
     let transport = Transport::Tls { name, protocol };
     Forwarder { dialer, scope, transport, upstream: Mutex::new(upstream) }.serve(&session, client).await
+}
+
+fn why_handshake_failed(error: &io::Error) -> String {
+    use AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA, UnsupportedCertificate};
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::AlertReceived(
+            UnknownCA | BadCertificate | CertificateUnknown | UnsupportedCertificate,
+        )) => {
+            format!("the guest refused the gateway's certificate; {TRUST_REMEDY}")
+        }
+        Some(cause) => format!("the guest's TLS handshake failed: {cause}"),
+        // Some clients close without an alert.
+        None => format!("the guest left the TLS handshake, perhaps refusing the gateway's certificate; {TRUST_REMEDY}"),
+    }
 }
 
 impl Forwarder {
@@ -81,19 +106,20 @@ impl Forwarder {
     async fn handle(self: Arc<Forwarder>, mut request: Request) -> io::Result<Response> {
         let sent = async {
             let name = self.host_of(&request)?;
-            let substitutions = self.insert_secrets(&name, &mut request).await?;
+            // Afterwards, what is found could depend on a value.
+            let left = self.placeholder_left(&name, &request);
+            let masks = self.insert_secrets(&name, &mut request).await?;
             let mut slot = self.upstream.lock().await;
             let upstream = self.upstream_for(&name, slot.take()).await?;
+            if let Some(reason) = left {
+                self.dialer.guest.deny(format!("{name}:{}", self.dialer.port), reason);
+            }
             let (_, upstream) = slot.insert((name, upstream));
-            io::Result::Ok((upstream.send(self.scope.clone(), request), substitutions))
+            io::Result::Ok((upstream.send(self.scope.clone(), request), masks))
         };
         match sent.await {
-            Ok((response, substitutions)) => {
-                // If the server closes an idle connection just now, the client sees that too, and retries.
-                let mut response = response.await?;
-                substitutions.undo(response.headers_mut());
-                Ok(response)
-            }
+            // If the server closes an idle connection just now, the client sees that too, and retries.
+            Ok((response, masks)) => Ok(masks.apply(response.await?).await),
             Err(error) => {
                 let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
                 let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
@@ -115,22 +141,56 @@ impl Forwarder {
         }
     }
 
-    /// The daemon is asked for each request, so the gateway keeps no value, and a new one applies at once.
-    async fn insert_secrets(&self, name: &str, request: &mut Request) -> io::Result<Substitutions> {
+    /// The entry for `denied`, if the request will be sent with a placeholder.
+    fn placeholder_left(&self, name: &str, request: &Request) -> Option<String> {
         let Dialer { guest, port, .. } = &*self.dialer;
-        let mut substitutions = Substitutions::default();
-        for secret in guest.policy().secrets_for(name, *port) {
-            // The reply to TRACE is a copy of the request.
-            if request.method() == Method::TRACE || !placeholder::occurs(&secret, request.headers()) {
+        let policy = guest.policy();
+        let usable = policy.secrets_for(name, *port);
+        for (secret, _) in &policy.secrets {
+            if !placeholder::is_in(secret, request) {
                 continue;
             }
-            let question =
-                Question::Value { guest: guest.id.clone(), secret: secret.clone(), host: name.to_owned(), port: *port };
+            let why = if *port == HTTP_PORT {
+                Some("a value needs HTTPS".to_owned())
+            } else if !usable.contains(secret) {
+                Some("this host is not in its hosts=".to_owned())
+            } else {
+                placeholder::why_left(secret, policy.url_places.get(secret), request)
+            };
+            if let Some(why) = why {
+                return Some(format!("the placeholder of secret '{secret}' was sent unchanged: {why}"));
+            }
+        }
+        None
+    }
+
+    /// The daemon is asked for each request, so the gateway keeps no value, and a new one applies at once.
+    async fn insert_secrets(&self, name: &str, request: &mut Request) -> io::Result<Masks> {
+        let Dialer { guest, port, .. } = &*self.dialer;
+        let mut masks = Masks::default();
+        // The reply to TRACE is a copy of the request.
+        if request.method() == Method::TRACE {
+            return Ok(masks);
+        }
+        let policy = guest.policy();
+        for secret in policy.secrets_for(name, *port) {
+            let place = policy.url_places.get(&secret);
+            let place = place.filter(|place| url::find(request.uri(), place, &placeholder::of(&secret)).is_some());
+            if place.is_none() && !placeholder::is_in_credentials(&secret, request.headers()) {
+                continue;
+            }
+            let question = Question::Value {
+                guest: guest.id.clone(),
+                secret: secret.clone(),
+                host: name.to_owned(),
+                port: *port,
+                url_place: place.cloned(),
+            };
             let value = guest.ask::<Vec<u8>>(question).await;
-            let inserted = value.and_then(|value| substitutions.insert(&secret, &value, request.headers_mut()));
+            let inserted = value.and_then(|value| placeholder::insert(&secret, &value, place, request, &mut masks));
             inserted.map_err(|error| guest.fail(format!("{name}:{port}"), error))?;
         }
-        Ok(substitutions)
+        Ok(masks)
     }
 
     async fn upstream_for(&self, name: &str, last: Option<(String, Upstream)>) -> io::Result<Upstream> {

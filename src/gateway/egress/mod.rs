@@ -11,9 +11,13 @@ pub mod guard;
 mod guest;
 mod hello;
 mod http;
+mod masking;
 pub mod placeholder;
 pub mod policy;
 mod resolver;
+mod tunnel;
+mod url;
+mod verifier;
 
 use self::denials::Denials;
 use self::guest::Guest;
@@ -24,7 +28,6 @@ use crate::uplink::{ABSENCE_MAX, Uplink, until};
 use blixard_util::task::{TaskKind, TaskSet};
 use futures::FutureExt;
 use futures::future::join;
-use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use std::collections::HashMap;
 use std::io;
@@ -59,9 +62,7 @@ struct Served {
 
 impl Guests {
     pub(crate) fn new(roots: RootCertStore) -> io::Result<Guests> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-        let tls = builder.with_root_certificates(roots).with_no_client_auth();
+        let tls = verifier::client_config(roots)?;
         Ok(Guests {
             daemon: Arc::default(),
             tls,

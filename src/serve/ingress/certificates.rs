@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use x509_parser::extensions::GeneralName;
+use zeroize::Zeroizing;
 
 /// The expiry of the operator's certificate is a problem in the last quarter of its life, but no sooner than this.
 const WARNING_MS_MAX: u64 = 30 * 86_400_000;
@@ -65,14 +66,18 @@ impl Certificates {
         let Parsed { credentials, from_ms, until_ms, .. } = Parsed::of(Credentials(pem))?;
         let key = self.keys.key_for_writing().await.map_err(io::Error::other)?;
         let sealed = key.seal(&context(name), credentials.0.as_bytes()).map_err(io::Error::other)?;
-        Ok(Issued { issuer, key: key.id(), sealed, from_ms, until_ms })
+        Ok(Issued { issuer, key: key.id(), sealed, from_ms, until_ms, first_from_ms: None, renew_ms: None })
     }
 
-    async fn open(&self, name: &str, issued: &Issued) -> io::Result<Credentials> {
-        let ring = self.keys.ring_with(&issued.key).await.map_err(io::Error::other)?;
-        let key = ring.get(&issued.key).ok_or_else(|| io::Error::other("its cluster key is lost"))?;
-        let pem = key.open(&context(name), &issued.sealed).map_err(io::Error::other)?;
+    pub(super) async fn open(&self, name: &str, issued: &Issued) -> io::Result<Credentials> {
+        let pem = self.unseal(&issued.key, &context(name), &issued.sealed).await?;
         Ok(Credentials(String::from_utf8_lossy(&pem).into_owned()))
+    }
+
+    pub(super) async fn unseal(&self, key_id: &str, context: &str, sealed: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
+        let ring = self.keys.ring_with(key_id).await.map_err(io::Error::other)?;
+        let key = ring.get(key_id).ok_or_else(|| io::Error::other("its cluster key is lost"))?;
+        key.open(context, sealed).map_err(io::Error::other)
     }
 
     /// Gives the dashboard each new certificate for its name. It never returns.

@@ -31,12 +31,12 @@ sign() {
         -out "$1.pem" -subj "/CN=$2" -addext basicConstraints=CA:false -addext "subjectAltName=$3" 2>/dev/null
 }
 
-# Its certificates last 30 seconds.
+# start_pebble [SECONDS [JSON]]: its certificates last so long, or 30 seconds. JSON has further settings.
 start_pebble() {
     sign pebble pebble "IP:$OUTSIDE"
-    jq -n '{pebble: {listenAddress: "0.0.0.0:14000", managementListenAddress: "0.0.0.0:15000", tlsPort: 443,
-        certificate: "pebble.pem", privateKey: "pebble.key", certificateValidityPeriod: 30,
-        profiles: {default: {validityPeriod: 30}}}}' >"$SCRATCH/pebble.json"
+    jq -n --argjson life "${1:-30}" --argjson more "${2:-null}" '{pebble: ({listenAddress: "0.0.0.0:14000",
+        managementListenAddress: "0.0.0.0:15000", tlsPort: 443, certificate: "pebble.pem", privateKey: "pebble.key",
+        certificateValidityPeriod: $life, profiles: {default: {validityPeriod: $life}}} + $more)}' >"$SCRATCH/pebble.json"
     in_outside env -C "$SCRATCH" PEBBLE_VA_NOSLEEP=1 pebble -config pebble.json -dnsserver 127.0.0.1:53
     eventually curl -f --cacert "$SCRATCH/roots.pem" -o "$SCRATCH/acme.pem" "https://$OUTSIDE:15000/roots/0"
 }

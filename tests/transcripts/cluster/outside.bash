@@ -22,7 +22,8 @@ start_outside() {
     in_outside dnsmasq -d -q -C /dev/null --no-resolv --no-hosts --local=/example/ --address=/example/$OUTSIDE \
         --address=/node.any.example/10.98.0.1 --address=/alias.any.example/10.98.0.51 \
         --address=/admin.example/10.98.0.1 --address=/apps.example/10.98.0.2 --address=/shop.example/10.98.0.3 \
-        --address=/loop.any.example/127.0.0.1 --address=/link.any.example/169.254.7.7
+        --address=/loop.any.example/127.0.0.1 --address=/link.any.example/169.254.7.7 \
+        --srv-host=_mongodb._tcp.db.any.example,shard.any.example,22 --txt-record=db.any.example,replicaSet=rs0
     make_certificates 2>>"$SCRATCH/outside.log"
     mkdir -p "$SCRATCH/www"
     echo hello >"$SCRATCH/www/index.html"
@@ -31,6 +32,13 @@ start_outside() {
     in_outside socat TCP-LISTEN:22,fork,reuseaddr 'SYSTEM:echo greeting; cat'
     in_outside socat -u UDP-RECV:443 "CREATE:$SCRATCH/quic"
     eventually curl --noproxy '*' $OUTSIDE
+}
+
+# Its targets are in $SCRATCH/proxy.log.
+start_proxy() {
+    in_outside python3 "$REPOSITORY/tests/fixtures/outside/proxy.py" "$SCRATCH/proxy.log"
+    eventually curl -fp --noproxy '' -x $OUTSIDE:3128 api.example
+    : >"$SCRATCH/proxy.log"
 }
 
 open_outside() { echo set egress-private=10.98.0.0/24 >ctl; }

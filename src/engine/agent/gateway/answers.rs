@@ -11,6 +11,7 @@ use blixard_engine_state::secret::Secret;
 use blixard_gateway::egress::placeholder::VALUE_BYTES_MAX;
 use blixard_gateway::link::{Call, Link};
 use blixard_gateway::protocol::{Credentials, Question};
+use blixard_text::url_place::UrlPlace;
 use blixard_text::{Refusal, attrs, host};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -55,8 +56,8 @@ impl Answers<'_> {
             Question::Certificate { guest, host, port } => {
                 call.reply(self.certificate(&guest, &host, port).await).await
             }
-            Question::Value { guest, secret, host, port } => {
-                call.reply(self.value(&guest, &secret, &host, port).await).await
+            Question::Value { guest, secret, host, port, url_place } => {
+                call.reply(self.value(&guest, &secret, &host, port, url_place).await).await
             }
         }
     }
@@ -95,11 +96,21 @@ impl Answers<'_> {
         Authority::of(keys, &secret).await?.issue(host)
     }
 
-    async fn value(&self, guest: &str, name: &str, host: &str, port: u16) -> Result<Vec<u8>, Refusal> {
+    async fn value(
+        &self,
+        guest: &str,
+        name: &str,
+        host: &str,
+        port: u16,
+        url_place: Option<UrlPlace>,
+    ) -> Result<Vec<u8>, Refusal> {
         let (keys, secret) = self.secret(guest, Some(name), host, port)?;
         let value = open_secret(keys, &secret.owner, name).await?;
         // That may have waited for a new value, which came with other hosts.
-        self.secret(guest, Some(name), host, port)?;
+        let (_, secret) = self.secret(guest, Some(name), host, port)?;
+        if url_place.is_some() && url_place != secret.url_place {
+            return Err(Refusal::denied(format!("no permission: secret '{name}' no longer has this place in a URL")));
+        }
         match str::from_utf8(&value) {
             // A token's file usually ends with a newline.
             Ok(text) if text.len() <= VALUE_BYTES_MAX => Ok(attrs::without_bom(text).trim_ascii().into()),

@@ -3,8 +3,9 @@
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{Guest, State};
 use blixard_gateway::egress::guard::AddressGuard;
-use blixard_gateway::egress::policy::Policy;
+use blixard_gateway::egress::policy::{Policy, Proxy};
 use ipnetwork::IpNetwork;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +24,22 @@ pub(super) fn of(state: &State, guest: Guest) -> Policy {
             permitted.map(|vm| vm.spec.named_hosts().cloned().collect())
         }
     };
-    let secrets =
-        bound_secrets(state, guest).iter().map(|secret| (secret.name.clone(), secret.hosts.clone())).collect();
-    Policy { hosts: hosts.unwrap_or_default(), secrets, ..Policy::default() }
+    let mut secrets = Vec::new();
+    let mut url_places = BTreeMap::new();
+    for secret in bound_secrets(state, guest) {
+        secrets.push((secret.name.clone(), secret.hosts.clone()));
+        url_places.extend(secret.url_place.clone().map(|place| (secret.name.clone(), place)));
+    }
+    Policy { hosts: hosts.unwrap_or_default(), secrets, url_places, proxy: proxy(state), ..Policy::default() }
+}
+
+fn proxy(state: &State) -> Option<Proxy> {
+    let settings = state.settings();
+    Some(Proxy {
+        address: settings.proxy.clone()?,
+        resolves: settings.proxy_resolves,
+        exceptions: settings.no_proxy.clone(),
+    })
 }
 
 /// The secrets with hosts that the guest may use now.

@@ -21,6 +21,10 @@ impl Command {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::Call => RULES_CALLS,
+            Command::Secret { verb: SecretVerb::CreateForUrls { .. } | SecretVerb::SetUrlPlace { .. }, .. } => {
+                RULES_CALLS
+            }
+            Command::Ingress(report) => report.since(),
             Command::VmNew { spec, .. } => spec.since(),
             Command::JobNew { request, .. } => request.since(),
             Command::Vm { verb, .. } => verb.since(),
@@ -48,7 +52,6 @@ impl Command {
                 | Declaration::Member { kind: ObjectKind::Volume | ObjectKind::Storage | ObjectKind::Plan, .. },
             )
             | Command::NodeClock(_)
-            | Command::Ingress(_)
             | Command::External(_)
             | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => RULES_VOLUME_LIFECYCLE,
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {

@@ -96,6 +96,11 @@ impl fmt::Display for Command {
                 unquoted_attr(f, "egress-private", changes.egress_private.as_deref().map(comma_list::print))?;
                 unquoted_attr(f, "domain", changes.domain.as_deref())?;
                 unquoted_attr(f, "acme", changes.acme.as_deref().map(quote))?;
+                unquoted_attr(f, "acme-eab", changes.acme_eab.as_deref().map(quote))?;
+                unquoted_attr(f, "acme-budget", changes.acme_budget)?;
+                unquoted_attr(f, "proxy", changes.proxy.as_deref().map(quote))?;
+                unquoted_attr(f, "proxy-resolves", changes.proxy_resolves.map(yes_no::print))?;
+                unquoted_attr(f, "no-proxy", changes.no_proxy.as_deref().map(comma_list::print))?;
                 unquoted_attr(f, "resident-jobs", changes.resident_jobs)
             }
             Command::HistoryPrune { before_ms } => write!(f, "history prune before={}", rfc3339(*before_ms)),

@@ -3,6 +3,7 @@
 use super::{Ingress, covers};
 use crate::event::truncate_message;
 use crate::{Guest, State, Vm};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +39,12 @@ pub struct Issued {
     pub sealed: Vec<u8>,
     pub from_ms: u64,
     pub until_ms: u64,
+    /// For a renewal, `from_ms` of the first certificate that the name got from this issuer.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub first_from_ms: Option<u64>,
+    /// The time of renewal, within the window that the CA suggests (ARI, RFC 9773).
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub renew_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,14 +64,14 @@ impl Certificate {
         }
     }
 
-    /// When to order the next one. A third of its life is left for a renewal that fails.
+    /// When to order the next one. Unless the CA suggests a time, a third of its life is left for failures.
     pub fn due_ms(&self, state: &State, issuer: &Issuer) -> u64 {
         match (&self.failure, &self.issued) {
             (Some(failure), _) => failure.retry_ms,
             (None, Some(issued))
                 if issued.issuer == *issuer && !state.secrets.is_key_lost(&state.nodes, &issued.key) =>
             {
-                issued.until_ms - issued.until_ms.saturating_sub(issued.from_ms) / 3
+                issued.renew_ms.unwrap_or(issued.until_ms - issued.until_ms.saturating_sub(issued.from_ms) / 3)
             }
             (None, _) => 0,
         }

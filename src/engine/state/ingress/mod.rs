@@ -1,14 +1,22 @@
 //! The names under which nodes serve the web servers of VMs, and what the nodes have reported about them.
 
+mod account;
 mod certificate;
 mod names;
+mod orders;
+mod web_origin;
 
+pub use account::{BoundAccount, ExternalAccount};
 pub use certificate::{Certificate, Failure, Issued, Issuer};
 pub use names::{Site, covers, origin, parse_host};
 pub(crate) use names::{check_domain, check_hosts};
+pub use orders::PlannedOrder;
+pub(crate) use web_origin::parse_origin;
 
 use crate::machine::transaction::Transaction;
+use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE};
 use crate::{Node, NodeId, ObjectKind, Reply, State, UserId, VmId};
+use blixard_util::added;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -24,6 +32,8 @@ pub struct Ingress {
     pub logouts: OrdMap<UserId, u64>,
     /// The forks that were made with `http=`.
     pub(crate) forks: OrdSet<VmId>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub account: Option<Arc<BoundAccount>>,
 }
 
 /// The part of a node's configuration that others need.
@@ -46,12 +56,31 @@ pub enum IngressReport {
         name: String,
         record: Option<Arc<Certificate>>,
     },
+    /// From the leader.
+    Account(Arc<BoundAccount>),
+}
+
+impl IngressReport {
+    /// The rules that it needs.
+    pub(crate) fn since(&self) -> u8 {
+        match self {
+            IngressReport::Account(_) => RULES_CALLS,
+            IngressReport::Certificate { record: Some(record), .. } => match &record.issued {
+                Some(issued) if issued.first_from_ms.is_some() || issued.renew_ms.is_some() => RULES_CALLS,
+                _ => RULES_VOLUME_LIFECYCLE,
+            },
+            IngressReport::Certificate { .. } | IngressReport::Listener(_) | IngressReport::Logout(_) => {
+                RULES_VOLUME_LIFECYCLE
+            }
+        }
+    }
 }
 
 impl fmt::Display for IngressReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             IngressReport::Listener(_) => f.write_str("node ingress"),
+            IngressReport::Account(_) => f.write_str("acme account"),
             IngressReport::Logout(user) => write!(f, "logout of user {}", user.0),
             IngressReport::Certificate { name, record } => {
                 write!(f, "certificate {name} {}", record.as_deref().map_or("removed", Certificate::state))
@@ -76,8 +105,9 @@ impl State {
 }
 
 pub(crate) fn reported(tx: &mut Transaction<'_>, report: &IngressReport) -> Reply {
-    let Ingress { listeners, certificates, logouts, .. } = &mut tx.state.ingress;
+    let Ingress { listeners, certificates, logouts, account, .. } = &mut tx.state.ingress;
     match report.clone() {
+        IngressReport::Account(bound) => *account = Some(bound),
         IngressReport::Logout(user) => *logouts.entry(user).or_default() += 1,
         IngressReport::Listener(listener) => drop(listeners.insert(tx.cx.node, listener)),
         IngressReport::Certificate { name, record: Some(record) } => drop(certificates.insert(name, record)),

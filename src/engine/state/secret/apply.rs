@@ -6,6 +6,7 @@ use super::{
 use crate::machine::transaction::Transaction;
 use crate::{AccessTarget, ActualState, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
 use blixard_text::host::{HTTP_PORT, HostPattern};
+use blixard_text::url_place::UrlPlace;
 use blixard_text::{Refusal, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -25,6 +26,11 @@ pub(crate) fn secret_verb(tx: &mut Transaction<'_>, name: &str, verb: &SecretVer
             set_hosts(tx, name, hosts).map(|_| created)
         }
         SecretVerb::SetHosts { hosts } => set_hosts(tx, name, hosts),
+        SecretVerb::CreateForUrls { hosts, place } => {
+            let created = create(tx, name)?;
+            set_url_place(tx, name, Some(hosts), Some(place)).map(|_| created)
+        }
+        SecretVerb::SetUrlPlace { hosts, place } => set_url_place(tx, name, hosts.as_deref(), place.as_ref()),
         SecretVerb::Begin { id, upload, data_key } => {
             let mut secret = controlled(tx, name)?;
             if secret.id != *id {
@@ -85,6 +91,33 @@ fn set_hosts(tx: &mut Transaction<'_>, name: &str, hosts: &[HostPattern]) -> Res
     Ok(store(tx, secret, Some(EventKind::Set)))
 }
 
+fn set_url_place(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    hosts: Option<&[HostPattern]>,
+    place: Option<&UrlPlace>,
+) -> Result<Reply, Refusal> {
+    let reply = match hosts {
+        Some(hosts) => set_hosts(tx, name, hosts)?,
+        None => Reply::Unchanged,
+    };
+    let mut secret = controlled(tx, name)?;
+    // An admin could otherwise name a parameter that the host repeats.
+    if secret.owner != tx.user() {
+        return Err(Refusal::denied(format!(
+            "no permission: only the owner of secret '{name}' may set its query= or path="
+        )));
+    }
+    if secret.url_place.as_ref() == place {
+        return Ok(reply);
+    }
+    if secret.hosts.is_empty() {
+        return Err(Refusal::invalid("invalid secret: query= and path= apply only to its hosts; add hosts=NAME,..."));
+    }
+    secret.url_place = place.cloned();
+    Ok(store(tx, secret, Some(EventKind::Set)))
+}
+
 /// Deletes the secrets of a deleted user, which a new user of that name would otherwise inherit.
 pub(crate) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) -> Result<(), Refusal> {
     let owned: Vec<Arc<Secret>> = tx.state.secrets.iter().filter(|secret| secret.owner == owner).cloned().collect();
@@ -97,6 +130,11 @@ pub(crate) fn delete_secrets_of(tx: &mut Transaction<'_>, owner: &str) -> Result
 
 /// Without its key, a storage would block every start and failover.
 fn check_unused(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
+    if tx.state.settings().acme_eab.as_ref().is_some_and(|binding| binding.secret == name) {
+        return Err(Refusal::busy(format!(
+            "secret '{name}' is busy: the cluster's acme-eab= uses it; change that first"
+        )));
+    }
     let storage = tx.state.storages.iter().find(|storage| storage.spec.secret == name);
     let plan = tx.state.plans.iter().find(|plan| plan.spec.password == name || plan.spec.credentials == name);
     let user = storage
@@ -185,6 +223,7 @@ fn create(tx: &mut Transaction<'_>, name: &str) -> Result<Reply, Refusal> {
         changed_seq,
         hosts: Vec::new(),
         authority_key: None,
+        url_place: None,
     };
     store(tx, secret, Some(EventKind::Created));
     Ok(Reply::Created(id.0))

@@ -12,6 +12,7 @@ pub(super) mod table;
 use super::SecretId;
 use blixard_text::comma_list;
 use blixard_text::host::{HTTPS_PORT, HostPattern};
+use blixard_text::url_place::UrlPlace;
 use blixard_text::{Code, Refusal};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -47,6 +48,9 @@ pub struct Secret {
     /// running programs keep the authorities that they have loaded.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub authority_key: Option<String>,
+    /// Where the gateway also replaces the placeholder in URLs.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub url_place: Option<UrlPlace>,
 }
 
 impl Secret {
@@ -123,6 +127,15 @@ pub enum SecretVerb {
     SetHosts {
         hosts: Vec<HostPattern>,
     },
+    CreateForUrls {
+        hosts: Vec<HostPattern>,
+        place: UrlPlace,
+    },
+    /// Sets or removes its place in URLs. Without `hosts`, it keeps those.
+    SetUrlPlace {
+        hosts: Option<Vec<HostPattern>>,
+        place: Option<UrlPlace>,
+    },
 }
 
 /// The text for the audit trail. It omits the length of a chunk, which would reveal that of the value.
@@ -138,6 +151,19 @@ impl fmt::Display for SecretVerb {
             SecretVerb::Delete => f.write_str("delete"),
             SecretVerb::CreateFor { hosts } => write!(f, "create hosts={}", comma_list::print(hosts)),
             SecretVerb::SetHosts { hosts } => write!(f, "set hosts={}", comma_list::print(hosts)),
+            SecretVerb::CreateForUrls { hosts, place } => {
+                write!(f, "create hosts={} {place}", comma_list::print(hosts))
+            }
+            SecretVerb::SetUrlPlace { hosts, place } => {
+                f.write_str("set")?;
+                if let Some(hosts) = hosts {
+                    write!(f, " hosts={}", comma_list::print(hosts))?;
+                }
+                match place {
+                    Some(place) => write!(f, " {place}"),
+                    None => f.write_str(" query= path="),
+                }
+            }
         }
     }
 }

@@ -160,6 +160,11 @@ fn a_job_reaches_only_its_names_with_a_key_that_it_cannot_read() {
 }
 
 #[test]
+fn a_key_goes_into_its_place_in_a_url_and_through_a_proxy() {
+    run(with_outside, 1, "egress-requests");
+}
+
+#[test]
 fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
     run(with_outside, 3, "egress-vms");
 }
@@ -167,6 +172,11 @@ fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
 #[test]
 fn a_private_name_follows_its_vm_and_admits_only_its_users() {
     run(with_ingress, 3, "names");
+}
+
+#[test]
+fn a_taken_port_degrades_the_node_and_clients_wait_for_a_daemon() {
+    run(with_ingress, 1, "ingress-port");
 }
 
 #[test]
@@ -290,6 +300,11 @@ mod soak {
         }
 
         #[test]
+        fn certificates_are_ordered_within_a_cas_limits_and_on_its_advice() {
+            run(with_ingress, 1, "certificates-limits");
+        }
+
+        #[test]
         fn psql_and_ssh_wake_their_vms_and_use_keeps_them_awake() {
             run(with_ingress, 1, "sleep-tools");
         }
@@ -297,6 +312,11 @@ mod soak {
         #[test]
         fn work_in_progress_keeps_a_vm_awake_and_stale_connections_do_not() {
             run(with_outside, 1, "sleep-work");
+        }
+
+        #[test]
+        fn names_and_streams_outlast_a_rolling_restart() {
+            run(with_ingress, 3, "names-restart");
         }
 
         #[test]

@@ -1,16 +1,20 @@
 //! Orders a certificate with ACME's tls-alpn-01, which needs only port 443. Any node can answer the challenge.
 
+mod account;
+mod client;
+mod renewal_info;
+mod schedule;
+
+pub(super) use client::Client;
+pub(super) use schedule::RenewalChecks;
+
+use self::client::explain;
 use super::certificates::{Certificates, store};
-use blixard_engine_agent::derive_key_pair;
 use blixard_engine_state::State;
-use blixard_engine_state::ingress::Certificate;
+use blixard_engine_state::ingress::{Certificate, Issuer};
 use blixard_gateway::protocol::Credentials;
-use instant_acme::{
-    Account, AuthorizationStatus, ChallengeType, Identifier, Key, NewOrder, Order, OrderStatus, RetryPolicy,
-};
+use instant_acme::{AuthorizationStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus, RetryPolicy};
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, KeyPair};
-use rustls::pki_types::PrivatePkcs8KeyDer;
-use std::error::Error;
 use std::io;
 use std::time::Duration;
 
@@ -21,12 +25,12 @@ const POLLING: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(90))
 /// Returns the PEM of the chain and of a new key.
 pub(super) async fn order(
     certificates: &Certificates,
+    client: &Client,
     directory: &str,
     name: &str,
     record: &Certificate,
 ) -> io::Result<String> {
-    let account = account(certificates, directory).await?;
-    let mut order = account.new_order(&NewOrder::new(&[Identifier::Dns(name.to_owned())])).await.map_err(explain)?;
+    let mut order = open_order(certificates, client, directory, name, record).await?;
     let mut authorizations = order.authorizations();
     while let Some(mut authorization) = authorizations.next().await.transpose().map_err(explain)? {
         if authorization.status == AuthorizationStatus::Valid {
@@ -50,24 +54,34 @@ pub(super) async fn order(
     Ok(order.poll_certificate(&POLLING).await.map_err(explain)? + "\n" + &key.serialize_pem())
 }
 
-/// Every leader derives the same key, so the account needs no record.
-async fn account(certificates: &Certificates, directory: &str) -> io::Result<Account> {
-    let cluster_key = certificates.keys.key_for_writing().await.map_err(explain)?;
-    let der = PrivatePkcs8KeyDer::from(derive_key_pair(&cluster_key, "acme account").map_err(explain)?.serialize_der());
-    let key = (Key::from_pkcs8_der(der.clone_key()).map_err(explain)?, der.into());
-    Ok(Account::builder().map_err(explain)?.create_from_key(key, directory.to_owned()).await.map_err(explain)?.0)
+async fn open_order(
+    certificates: &Certificates,
+    client: &Client,
+    directory: &str,
+    name: &str,
+    record: &Certificate,
+) -> io::Result<Order> {
+    let account = account::open(certificates, client, directory).await?;
+    let names = [Identifier::Dns(name.to_owned())];
+    // Let's Encrypt exempts an order from its limits if it names the certificate that it replaces.
+    if let Some(old) = &record.issued
+        && old.issuer == Issuer::Acme(directory.to_owned())
+        && let Ok(old) = renewal_info::identifier(certificates, name, old).await
+    {
+        match account.new_order(&NewOrder::new(&names).replaces(old)).await {
+            Ok(order) => return Ok(order),
+            Err(error) if client.pause().is_some() => return Err(explain(error)),
+            // The CA lacks ARI, an earlier order has named that certificate, or another account has ordered it.
+            Err(_) => {}
+        }
+    }
+    account.new_order(&NewOrder::new(&names)).await.map_err(explain)
 }
 
 async fn challenge_error(order: &mut Order) -> Option<String> {
     let mut authorizations = order.authorizations();
     let mut authorization = authorizations.next().await?.ok()?;
     authorization.refresh().await.ok()?.challenges.iter().find_map(|challenge| challenge.error.clone()?.detail)
-}
-
-/// The client's own message for a failed connection has no cause.
-fn explain(error: impl Error) -> io::Error {
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    io::Error::other(causes.last().map_or(error.to_string(), |cause| format!("{error}: {cause}")))
 }
 
 /// The certificate that answers the open challenge for a name.

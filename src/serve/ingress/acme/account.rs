@@ -1,0 +1,73 @@
+//! The cluster's account at an ACME server.
+
+use super::client::{Client, explain};
+use crate::ingress::certificates::Certificates;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use blixard_engine_agent::{derive_key_pair, open_setting, report};
+use blixard_engine_state::Command;
+use blixard_engine_state::ingress::{BoundAccount, ExternalAccount, IngressReport};
+use instant_acme::{Account, AccountBuilder, ExternalAccountKey, Key, NewAccount};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use std::io;
+use std::sync::Arc;
+
+/// Binds the sealed account to its purpose. It is a stored format.
+const CONTEXT: &str = "acme account";
+
+pub(super) async fn open(certificates: &Certificates, client: &Client, directory: &str) -> io::Result<Account> {
+    let builder = Account::builder_with_http(Box::new(client.clone()));
+    let state = certificates.engine.state();
+    let Some(binding) = &state.settings().acme_eab else {
+        return derived(certificates, builder, directory).await;
+    };
+    if let Some(bound) = &state.ingress.account
+        && bound.directory == directory
+        && bound.key_id == binding.key_id
+        && !state.secrets.is_key_lost(&state.nodes, &bound.key)
+    {
+        let credentials = certificates.unseal(&bound.key, CONTEXT, &bound.sealed).await?;
+        return builder.from_credentials(serde_json::from_slice(&credentials)?).await.map_err(explain);
+    }
+    bind(certificates, builder, directory, binding).await
+}
+
+/// Every leader derives the same key, so this account needs no record.
+async fn derived(certificates: &Certificates, builder: AccountBuilder, directory: &str) -> io::Result<Account> {
+    let cluster_key = certificates.keys.key_for_writing().await.map_err(explain)?;
+    let der = PrivatePkcs8KeyDer::from(derive_key_pair(&cluster_key, "acme account").map_err(explain)?.serialize_der());
+    let key = (Key::from_pkcs8_der(der.clone_key()).map_err(explain)?, der.into());
+    match builder.create_from_key(key, directory.to_owned()).await {
+        Ok((account, _)) => Ok(account),
+        Err(instant_acme::Error::Api(problem))
+            if problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:externalAccountRequired") =>
+        {
+            Err(io::Error::other("the CA requires an external account; set acme-eab=KEY_ID:SECRET"))
+        }
+        Err(error) => Err(explain(error)),
+    }
+}
+
+async fn bind(
+    certificates: &Certificates,
+    builder: AccountBuilder,
+    directory: &str,
+    ExternalAccount { key_id, secret }: &ExternalAccount,
+) -> io::Result<Account> {
+    let text = open_setting(&certificates.keys, secret).await.map_err(explain)?;
+    let Ok(mac_key) = URL_SAFE_NO_PAD.decode(text.trim().trim_end_matches('=')) else {
+        return Err(io::Error::other(format!("secret '{secret}' must be the CA's HMAC key, in base64url")));
+    };
+    // The binding may be good for only one account, so this must not fail afterwards.
+    let cluster_key = certificates.keys.key_for_writing().await.map_err(explain)?;
+    let request = NewAccount { contact: &[], terms_of_service_agreed: true, only_return_existing: false };
+    let external = ExternalAccountKey::new(key_id.clone(), &mac_key);
+    let (account, credentials) =
+        builder.create(&request, directory.to_owned(), Some(&external)).await.map_err(explain)?;
+    let sealed = cluster_key.seal(CONTEXT, &serde_json::to_vec(&credentials)?).map_err(io::Error::other)?;
+    let bound = BoundAccount { directory: directory.to_owned(), key_id: key_id.clone(), key: cluster_key.id(), sealed };
+    report(&certificates.engine, &[Command::Ingress(IngressReport::Account(Arc::new(bound)))])
+        .await
+        .map_err(explain)?;
+    Ok(account)
+}
