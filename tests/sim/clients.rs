@@ -24,6 +24,19 @@ pub struct SimClient {
     pub seen: BTreeMap<u64, u64>,
 }
 
+/// Extends the node's own lease now and then, so that other faults hit it before, during and after an extension.
+pub async fn extend_leases(world: Arc<World>, node: usize, tree: Client) {
+    loop {
+        let pause_ms = world.random().between(1_000, 30_000);
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        if world.busy.load(Ordering::Relaxed) {
+            let verb = format!("extend-lease for={}s", world.random().between(5, 40));
+            let outcome = tree.write(&format!("nodes/{}/ctl", world.name_of(node)), &verb).await;
+            world.trace(format_args!("node {}: {verb}: {outcome:?}", node + 1));
+        }
+    }
+}
+
 impl SimClient {
     /// Runs until its node stops.
     pub async fn run(mut self) {

@@ -321,6 +321,9 @@ async fn run_daemon(
     }
     let tree = Client::new(server);
     handles.tree().replace(tree.clone());
+    if world.config.extends_leases {
+        tokio::spawn(crate::clients::extend_leases(world.clone(), index, tree.clone()));
+    }
     if world.has_volumes() {
         tokio::spawn(crate::migration::callers::run(world.clone(), tree.clone()));
     }

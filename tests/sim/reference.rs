@@ -202,6 +202,9 @@ impl Reference {
             Command::JobsDue => {
                 self.due_reports(world, entry.id.node, (before.next_due_ms(), before.jobs.scheduled().next()));
             }
+            Command::LeaseRenew { length_ms, .. } => {
+                world.vms().check_lease_covers_fences(world, entry.id.node.0 as usize - 1, *length_ms);
+            }
             Command::LeaseExpire { node, counter } if *reply == Reply::Done => {
                 self.check_expiry(world, *node, *counter)
             }

@@ -76,6 +76,7 @@ pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
         memory_bytes: (2 * per_node + 8) * VM_BYTES,
         is_large: true,
         resident_jobs: None,
+        extends_leases: false,
         migration: None,
     };
     let world = World::with(1, [size.voters, 0, 0], false, plan);

@@ -8,7 +8,7 @@ use crate::migration::guest::{Guests, Memory};
 use crate::migration::volumes;
 use crate::world::World;
 use blixard::engine::host::BootClock;
-use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open};
+use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open, read};
 use blixard::engine::hypervisor::ROOT_DISK;
 use blixard::engine::hypervisor::{FenceSpec, LaunchSpec, VmExit, VmProcessId};
 use std::collections::BTreeMap;
@@ -285,6 +285,19 @@ impl VmProcesses {
         let pids: Vec<u32> = self.all.iter().filter(|(_, m)| m.host == host).map(|(pid, _)| *pid).collect();
         for pid in pids {
             self.terminate(world, pid, VmExit::Killed);
+        }
+    }
+
+    /// Checks that a renewal that commits now outlasts the deadline of each fence on the host.
+    pub fn check_lease_covers_fences(&self, world: &World, host: usize, length_ms: u64) {
+        for machine in self.all.values().filter(|machine| machine.host == host) {
+            let Some(fence) = &machine.fence else { continue };
+            let Ok(term) = open(&fence.deadline).and_then(|file| read(&file)) else { continue };
+            let left_ms = term.expires_ns.saturating_sub(BootTime::of(world, host).now_ns()) / 1_000_000;
+            if left_ms > length_ms {
+                world
+                    .violation(format!("a lease of {length_ms} ms has committed, but {machine} has {left_ms} ms left"));
+            }
         }
     }
 

@@ -42,6 +42,8 @@ pub struct WorldConfig {
     pub is_large: bool,
     /// Set if ended jobs are evicted.
     pub resident_jobs: Option<u64>,
+    /// Whether the nodes get `extend-lease`.
+    pub extends_leases: bool,
     /// Set if the hypervisors support live migration.
     pub migration: Option<MigrationConfig>,
 }
@@ -95,6 +97,8 @@ impl World {
                 memory_bytes: MEMORY_BYTES,
                 is_large: false,
                 resident_jobs: crate::eviction::resident_jobs(seed),
+                // In few seeds, because long leases make expiries rare.
+                extends_leases: seed.is_multiple_of(10),
                 migration: (scenario != Scenario::Cluster)
                     .then(|| MigrationConfig::new(&mut random, scenario == Scenario::Volumes)),
             },
