@@ -114,12 +114,17 @@ impl Forwarder {
             if let Some(reason) = left {
                 self.dialer.guest.deny(format!("{name}:{}", self.dialer.port), reason);
             }
+            let destination = format!("{name}:{}", self.dialer.port);
             let (_, upstream) = slot.insert((name, upstream));
-            io::Result::Ok((upstream.send(self.scope.clone(), request), masks))
+            io::Result::Ok((upstream.send(self.scope.clone(), request), masks, destination))
         };
         match sent.await {
-            // If the server closes an idle connection just now, the client sees that too, and retries.
-            Ok((response, masks)) => Ok(masks.apply(response.await?).await),
+            Ok((response, masks, destination)) => match response.await {
+                Ok(response) => Ok(masks.apply(response).await),
+                Err(error) if proxy::is_clients_fault(&error) => Err(error),
+                // If the server closes an idle connection just now, the client sees that too, and retries.
+                Err(error) => Err(self.dialer.guest.fail(destination, format!("it gave no valid response: {error}"))),
+            },
             Err(error) => {
                 let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
                 let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };

@@ -5,7 +5,7 @@
 
 use super::daemon::Visit;
 use super::headers::{self, Origin};
-use super::protocol::{LOGIN_PATH, Obstacle, Verdict, Visitor};
+use super::protocol::{LOGIN_PATH, Verdict, Visitor};
 use super::request_log::Entry;
 use super::upstream::{self, Failure};
 use super::{Ingress, cors, login};
@@ -145,13 +145,9 @@ impl Client {
                 headers::prepare_response(&mut response, user.is_some());
                 Ok(response)
             }
-            Err(Failure { obstacle, cause }) => {
+            Err(Failure { page, cause }) => {
                 entry.fail(cause);
-                let is_guests_fault = obstacle == Obstacle::NoAnswer;
-                Ok(page(
-                    if is_guests_fault { StatusCode::BAD_GATEWAY } else { StatusCode::SERVICE_UNAVAILABLE },
-                    obstacle,
-                ))
+                Ok(*page)
             }
         }
     }
@@ -163,7 +159,10 @@ fn refuse_other_origin(visit: &Visit, origin: &Origin, request: &Request, entry:
         return login::reopen(origin, request);
     }
     let (cause, text) = if cors::listed_origin(&visit.decision.cors, request).is_some() {
-        ("the request is from an origin in cors=, but has no token", "A page of another origin must send a token.")
+        (
+            "the request is from an origin in cors=, but has no valid token",
+            "A page of another origin must send a token.",
+        )
     } else if cors::is_preflight(request) {
         ("the preflight is from an origin that is not in cors=", "This origin is not in the VM's cors=.")
     } else {

@@ -4,31 +4,41 @@ use super::Ingress;
 use super::daemon::Visit;
 use super::protocol::Obstacle;
 use super::request_log::with_causes;
-use crate::proxy::{Body, Request, Response, Scope, Upstream};
+use crate::proxy::{Body, Request, Response, Scope, Upstream, is_clients_fault, page};
 use crate::socket::Stream;
+use hyper::StatusCode;
 use hyper::body::Body as _;
 use hyper::rt::Executor;
+use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
 pub(super) struct Failure {
     /// What the visitor is told.
-    pub(super) obstacle: Obstacle,
+    pub(super) page: Box<Response>,
     /// What the VM's owner is told.
     pub(super) cause: String,
 }
 
 impl Failure {
+    fn new(status: StatusCode, text: impl Display, cause: String) -> Failure {
+        Failure { page: Box::new(page(status, text)), cause }
+    }
+
     fn to_connect(obstacle: Obstacle, visit: &Visit) -> Failure {
-        let cause = match (obstacle, visit.decision.target) {
-            (Obstacle::NoAnswer, Some(target)) => format!("the guest accepts no connection on port {}", target.port),
-            _ => obstacle.to_string(),
-        };
-        Failure { obstacle, cause }
+        if let (Obstacle::NoAnswer, Some(target)) = (obstacle, visit.decision.target) {
+            let cause = format!("the guest accepts no connection on port {}", target.port);
+            return Failure::new(StatusCode::BAD_GATEWAY, obstacle, cause);
+        }
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, obstacle, obstacle.to_string())
     }
 
     fn to_answer(error: &io::Error) -> Failure {
-        Failure { obstacle: Obstacle::NoAnswer, cause: format!("no valid response: {}", with_causes(error)) }
+        if is_clients_fault(error) {
+            let cause = "the client's upload broke off".to_owned();
+            return Failure::new(StatusCode::BAD_REQUEST, "The body of the request is incomplete.", cause);
+        }
+        Failure::new(StatusCode::BAD_GATEWAY, Obstacle::NoAnswer, format!("no valid response: {}", with_causes(error)))
     }
 }
 

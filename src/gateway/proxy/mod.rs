@@ -320,6 +320,11 @@ impl Upstream {
     }
 }
 
+/// True if [`Upstream::send`] has failed because the request's body broke off.
+pub(crate) fn is_clients_fault(error: &io::Error) -> bool {
+    error.get_ref().and_then(|cause| cause.downcast_ref::<hyper::Error>()).is_some_and(hyper::Error::is_user)
+}
+
 /// The one name that a request is for. None if it has none or several, or asks for a tunnel.
 pub(crate) fn host_of<B>(request: &hyper::Request<B>) -> Option<String> {
     let in_headers = request.headers().get_all(header::HOST).iter().map(HeaderValue::as_bytes);

@@ -142,7 +142,7 @@ async fn a_listed_origin_calls_a_private_name_only_with_a_token() {
         assert!(reply.headers.contains(&("vary".into(), "Origin".into())));
     }
     let log = names.daemon.requests(names.private.address).await;
-    assert!(log.contains("but has no token") && log.contains("not in cors="), "{log}");
+    assert!(log.contains("but has no valid token") && log.contains("not in cors="), "{log}");
 }
 
 #[tokio::test]

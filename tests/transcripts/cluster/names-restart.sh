@@ -21,6 +21,9 @@ $ sleep 60; lab kill beta; lab start beta; printf x >&7; eventually grep -a pong
 $ ticks=$(guest site 'wc -l </ticks'); eventually guest site "[ \$(wc -l </ticks) -gt $((ticks + 1)) ]"; value vms/site generation
 1
 
+# A lookup and a new connection of the guest wait for the next daemon.
+$ guest site "setsid sh -c 'sleep 3; echo later | nc -w 60 api.example 22 >/later' >/dev/null 2>&1 &"; lab stop beta; sleep 4; lab start beta; eventually guest site 'grep greeting /later'
+
 # The owner reads the requests that any node has taken.
 $ via=3 get 'site.apps.example/missing?key=sesame' "${ann[@]}" >/dev/null; via=2 get site.apps.example/secret >/dev/null; cat $SCRATCH/{beta,gamma}/n/sync >/dev/null
 $ grep -e missing -e secret vms/site/requests | cut -d ' ' -f 2,4-7,9-; grep 'requests_total{outcome="refused"}' $SCRATCH/beta/n/metrics

@@ -3,7 +3,7 @@
 //! Such a packet goes nowhere else, so a guest reaches nothing more while the daemon is down.
 
 use super::egress;
-use super::entrance::{IS_GATEWAY_MARK, IS_NO_GATEWAY_MARK, Targets};
+use super::entrance::{IS_GATEWAY_MARK, IS_NO_GATEWAY_MARK, REFUSALS, Targets};
 use super::names::{DEVICE_PREFIX, Names};
 use super::nft_syntax::{base_chain, family};
 use super::topology::Topology;
@@ -36,8 +36,9 @@ pub(super) fn chains(names: &Names, topology: &Topology, entrances: &Targets) ->
         format!("{marked} ct mark {IS_NO_GATEWAY_MARK} drop"),
         format!("{marked} socket mark {IS_NO_GATEWAY_MARK} drop"),
     ];
+    let mut output = Vec::from(REFUSALS.map(|refusal| format!("ct mark {IS_GATEWAY_MARK} {refusal} drop")));
     // The kernel's own replies must not count as traffic from the address that the guest has asked for.
-    let output = vec![format!("ct mark {IS_GATEWAY_MARK} meta mark set ct mark")];
+    output.push(format!("ct mark {IS_GATEWAY_MARK} meta mark set ct mark"));
     let chains = [
         // Before the published ports.
         base_chain("divert", "nat hook prerouting priority -110", translate),

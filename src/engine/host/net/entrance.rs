@@ -20,6 +20,9 @@ const FIRST_MARK: u32 = 0x4200_0000;
 /// Follows `meta mark` or `ct mark` in a rule, and matches all those marks.
 pub(super) const IS_GATEWAY_MARK: &str = "& 0xfffff000 == 0x42000000";
 pub(super) const IS_NO_GATEWAY_MARK: &str = "& 0xfffff000 != 0x42000000";
+/// Match the kernel's answers to a query and to a SYN while no daemon has the sockets. They are dropped, so that the
+/// guest repeats its packet and does not fail.
+pub(super) const REFUSALS: [&str; 2] = ["ct state related", "tcp flags & rst == rst tcp sequence 0"];
 const BACKLOG: i32 = 1_024;
 
 // From linux/filter.h.

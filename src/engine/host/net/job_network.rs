@@ -1,6 +1,6 @@
 //! The network namespace of a job with `egress=`. Its only device is loopback, and its only way out is its entrance.
 
-use super::entrance::Entrance;
+use super::entrance::{Entrance, REFUSALS};
 use super::links::{self, failed};
 use crate::{HostError, command};
 use blixard_util::address::STAND_IN_V4;
@@ -36,11 +36,15 @@ impl JobNetwork {
             links::set_up("lo", None)?;
             links::replace_address(LOOPBACK_INDEX, JOB_RESOLVER.into())?;
             links::add_default_route(LOOPBACK_INDEX)?;
+            let [query_refusal, syn_refusal] = REFUSALS;
             let rules = format!(
                 "add table ip job; add chain ip job out {{ type nat hook output priority 0; }}; \
                  add rule ip job out ip daddr {{ 127.0.0.0/8, {JOB_RESOLVER} }} accept; \
                  add rule ip job out meta l4proto tcp dnat to {ENTRANCE}; \
-                 add rule ip job out udp dport 53 dnat to {ENTRANCE}"
+                 add rule ip job out udp dport 53 dnat to {ENTRANCE}; \
+                 add chain ip job refusals {{ type filter hook output priority 0; }}; \
+                 add rule ip job refusals ct status dnat {query_refusal} drop; \
+                 add rule ip job refusals ct status dnat {syn_refusal} drop"
             );
             Handle::current().block_on(command::run("nft", &[&rules])).map(drop)
         })
