@@ -9,7 +9,7 @@ clean_up() {
     blixard kill dev >/dev/null 2>&1 || true
     kill "${children[@]}" 2>/dev/null || true
     wait
-    # A gateway would wait a minute for the next daemon. Its socket's name starts with its pid.
+    # A gateway would wait for the next daemon. Its socket's name starts with its pid.
     for socket in "$work"/data/gateways/*-*; do
         socket=${socket##*/}
         kill "${socket%-*}" 2>/dev/null || true

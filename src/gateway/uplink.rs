@@ -9,8 +9,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long the gateway trusts a daemon's last word on who may do what, and lets new clients wait for the next daemon.
+/// How long the gateway trusts a daemon's last word on who may do what.
 pub(crate) const ABSENCE_MAX: Duration = Duration::from_secs(60);
+/// How long visitors wait for the next daemon. The package allows as much for a restart.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(crate) struct Uplink(watch::Sender<Option<Arc<Link>>>);

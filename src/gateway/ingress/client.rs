@@ -6,18 +6,21 @@
 use super::daemon::Visit;
 use super::headers::{self, Origin};
 use super::protocol::{LOGIN_PATH, Verdict, Visitor};
-use super::request_log::Entry;
+use super::request_log::{Answered, Entry};
 use super::upstream::{self, Failure};
 use super::{Ingress, cors, login};
 use crate::proxy::{Dialect, Request, Response, STREAMS_MAX, Scope, Session, page};
 use crate::socket::Stream;
 use blixard_text::host::HTTPS_PORT;
 use hyper::StatusCode;
-use std::io;
+use parking_lot::Mutex;
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{Semaphore, watch};
+
+const ADMISSION_ENDED: &str = "the visitor's admission has ended, or no daemon has confirmed it for a minute";
 
 pub(super) struct Client {
     ingress: Arc<Ingress>,
@@ -26,6 +29,8 @@ pub(super) struct Client {
     scope: Scope,
     /// The visit that has upgraded the connection, and with which that ends.
     upgraded_by: watch::Sender<Option<Arc<Visit>>>,
+    /// That request, in the log.
+    upgrade: Mutex<Option<Answered>>,
 }
 
 impl Client {
@@ -38,8 +43,14 @@ impl Client {
     ) -> io::Result<()> {
         // A stream's task may outlast it for a moment.
         let session = Session::new(Arc::new(Semaphore::new(2 * STREAMS_MAX as usize)));
-        let upgraded_by = watch::Sender::default();
-        let client = Arc::new(Client { ingress, address, tls_name, scope: session.scope(), upgraded_by });
+        let client = Arc::new(Client {
+            ingress,
+            address,
+            tls_name,
+            scope: session.scope(),
+            upgraded_by: watch::Sender::default(),
+            upgrade: Mutex::default(),
+        });
         let ask_to_reconnect = async {
             tokio::select! {
                 () = client.ingress.draining() => {}
@@ -49,11 +60,19 @@ impl Client {
             session.close_gracefully();
             std::future::pending().await
         };
-        tokio::select! {
+        let served = tokio::select! {
             served = session.serve(stream, dialect, |request| client.clone().handle(request)) => served,
             never = ask_to_reconnect => never,
-            () = client.upgrade_revoked() => Ok(()),
+            () = client.upgrade_revoked() => Err(io::Error::new(ErrorKind::ConnectionAborted, ADMISSION_ENDED)),
+        };
+        // With other errors, one of the two ends has left by itself.
+        if let Err(error) = &served
+            && matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::TimedOut)
+            && let Some(upgrade) = client.upgrade.lock().take()
+        {
+            upgrade.cut(&error.to_string());
         }
+        served
     }
 
     async fn upgrade_revoked(&self) {
@@ -102,7 +121,11 @@ impl Client {
         {
             cors::share(response, listed_origin);
         }
-        entry.finish(response)
+        let (response, upgrade) = entry.finish(response)?;
+        if upgrade.is_some() {
+            *self.upgrade.lock() = upgrade;
+        }
+        Ok(response)
     }
 
     async fn admit(
@@ -132,7 +155,7 @@ impl Client {
         let sent = tokio::select! {
             biased;
             () = visit.revoked() => {
-                entry.fail("the visitor's admission ended before the response");
+                entry.fail(ADMISSION_ENDED);
                 return Ok(page(StatusCode::SERVICE_UNAVAILABLE, "The access to this name has changed. Try again."));
             }
             sent = upstream::send(&self.ingress, visit, &self.scope, request) => sent,

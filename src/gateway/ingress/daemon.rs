@@ -8,7 +8,7 @@ use crate::link::{Call, is_cut};
 use crate::protocol::Credentials;
 use crate::proxy::{HTTP1, HTTP2, server_config};
 use crate::socket::Stream;
-use crate::uplink::{ABSENCE_MAX, Uplink, within};
+use crate::uplink::{ABSENCE_MAX, Uplink, WAIT_MAX, within};
 use blixard_util::task::{Task, TaskKind};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     async fn ask<T: DeserializeOwned>(&self, question: &Question) -> io::Result<(T, Call)> {
-        timeout(ABSENCE_MAX, self.questions.ask(question)).await?
+        timeout(WAIT_MAX, self.questions.ask(question)).await?
     }
 
     pub(super) async fn certificate(&self, host: &str) -> io::Result<Arc<ServerConfig>> {
@@ -187,7 +187,7 @@ impl Daemon {
     }
 
     pub(super) async fn connect(&self, visitor: &Visitor) -> Result<Box<dyn Stream>, Obstacle> {
-        match timeout(CONNECT_TIMEOUT + ABSENCE_MAX, self.try_to_connect(visitor)).await {
+        match timeout(CONNECT_TIMEOUT + WAIT_MAX, self.try_to_connect(visitor)).await {
             Ok(Ok(connected)) => connected,
             Ok(Err(_)) | Err(_) => Err(Obstacle::NodeUnreachable),
         }

@@ -15,6 +15,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, Sleep, sleep};
 
+const RELAY_CUT: &str = "a daemon on its way has ended, the VM has stopped or moved, or it was silent for too long";
+
 /// A connection that passes through the daemon.
 pub(super) fn relayed(socket: OwnedFd, call: Call) -> io::Result<Box<dyn Stream>> {
     let (input, output) = UnixStream::from_std(socket.into())?.into_split();
@@ -32,7 +34,7 @@ impl AsyncRead for Ending {
             match socket.try_io(Interest::READABLE, || Ok(recv(socket, &mut [0], RecvFlags::PEEK)?.0)) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Ok(1..) => return Poll::Ready(Ok(())),
-                _ => return Poll::Ready(Err(ErrorKind::ConnectionReset.into())),
+                _ => return Poll::Ready(Err(io::Error::new(ErrorKind::ConnectionAborted, RELAY_CUT))),
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::fair_share::FairShare;
 use crate::link::Link;
 use crate::proxy::{Dialect, HANDSHAKE_TIMEOUT, HTTP2, Session};
 use crate::socket::{self, Socket, Stream};
-use crate::uplink::{ABSENCE_MAX, until};
+use crate::uplink::{WAIT_MAX, until};
 use blixard_text::host;
 use blixard_util::task::{TaskKind, TaskSet};
 use client::Client;
@@ -99,7 +99,7 @@ impl Visitors {
     pub(crate) fn detach(&mut self) {
         self.ingress.daemon.link().detach();
         self.ingress.is_draining.send_replace(true);
-        self.expiry.get_or_insert(Instant::now() + ABSENCE_MAX);
+        self.expiry.get_or_insert(Instant::now() + WAIT_MAX);
     }
 
     pub(crate) fn listen(&mut self, socket: OwnedFd) -> io::Result<()> {

@@ -5,6 +5,7 @@ use blixard_text::one_line;
 use blixard_text::time::rfc3339;
 use blixard_util::clock::system_millis;
 use http_body_util::BodyExt;
+use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -155,8 +156,8 @@ impl Entry {
         }
     }
 
-    /// A response whose body is cut later gets a second record.
-    pub(super) fn finish(mut self, response: io::Result<Response>) -> io::Result<Response> {
+    /// A response whose body is cut later gets a second record. For an upgrade, that is left to the caller.
+    pub(super) fn finish(mut self, response: io::Result<Response>) -> io::Result<(Response, Option<Answered>)> {
         let response = match response {
             Ok(response) => response,
             Err(error) => {
@@ -171,14 +172,16 @@ impl Entry {
             _ if has_cause => Outcome::Refused,
             _ => Outcome::Served,
         };
-        let Some(record) = self.add(outcome, Some(response.status().as_u16())) else { return Ok(response) };
-        let (log, vm) = (self.log.clone(), self.vm);
+        let record = self.add(outcome, Some(response.status().as_u16())).ok_or(io::ErrorKind::NotFound)?;
+        let answered = Answered { log: self.log.clone(), vm: self.vm, record };
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok((response, Some(answered)));
+        }
         let record_cut = move |error: hyper::Error| {
-            let cause = Some(shortened(&format!("the response was cut: {}", with_causes(&error))));
-            log.add(vm, Outcome::Failed, Arc::new(Record { cause, ..Record::clone(&record) }));
+            answered.cut(&with_causes(&error));
             error
         };
-        Ok(response.map(|body| body.map_err(record_cut).boxed()))
+        Ok((response.map(|body| body.map_err(record_cut).boxed()), None))
     }
 
     fn add(&mut self, outcome: Outcome, status: Option<u16>) -> Option<Arc<Record>> {
@@ -193,6 +196,20 @@ impl Drop for Entry {
     fn drop(&mut self) {
         self.fail("the client's connection ended before the response");
         self.add(Outcome::Refused, None);
+    }
+}
+
+/// A request whose response has begun.
+pub(super) struct Answered {
+    log: Arc<RequestLog>,
+    vm: u64,
+    record: Arc<Record>,
+}
+
+impl Answered {
+    pub(super) fn cut(&self, cause: &str) {
+        let cause = Some(shortened(&format!("the response was cut: {cause}")));
+        self.log.add(self.vm, Outcome::Failed, Arc::new(Record { cause, ..Record::clone(&self.record) }));
     }
 }
 
@@ -215,7 +232,6 @@ pub(super) fn with_causes(error: &dyn Error) -> String {
 mod tests {
     use super::*;
     use crate::proxy::page;
-    use hyper::StatusCode;
 
     fn begin(log: &Arc<RequestLog>, vm: u64, uri: &str) -> Entry {
         let request = hyper::Request::get(uri).body(Default::default()).unwrap();

@@ -2,7 +2,7 @@
 
 use super::Ingress;
 use super::daemon::Visit;
-use super::protocol::Obstacle;
+use super::protocol::{Obstacle, SILENCE_TIMEOUT};
 use super::request_log::with_causes;
 use crate::proxy::{Body, Request, Response, Scope, Upstream, is_clients_fault, page};
 use crate::socket::Stream;
@@ -12,6 +12,7 @@ use hyper::rt::Executor;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 pub(super) struct Failure {
     /// What the visitor is told.
@@ -66,10 +67,16 @@ pub(super) async fn send(
                 start(&scope, visit.clone(), stream).await.map_err(|error| Failure::to_answer(&error))?
             }
         };
+        let sent = Instant::now();
         match upstream.send(client.clone(), request).await {
             Ok(response) => {
                 scope.execute(visit.pool.clone().keep(upstream));
                 return Ok(response);
+            }
+            // The server may still be working on it, so it is not repeated.
+            Err(error) if sent.elapsed() >= SILENCE_TIMEOUT && !is_clients_fault(&error) => {
+                let cause = format!("no response in time: {}", with_causes(&error));
+                return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, "The server in the VM takes too long.", cause));
             }
             Err(error) => request = spare.take().ok_or_else(|| Failure::to_answer(&error))?,
         }

@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: usize = 2_048;
 /// For a connection to a running guest, and for another node's request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request waits for the VM's node, whose daemon may be restarting. No event says when it listens again.
-const NODE_WAIT_MAX: Duration = Duration::from_secs(60);
+const NODE_WAIT_MAX: Duration = CONNECT_TIMEOUT.saturating_sub(Duration::from_secs(5));
 const NODE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 const BUFFER_BYTES: usize = 32 << 10;
 /// By their bytes between nodes, which may run different releases.

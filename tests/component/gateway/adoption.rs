@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 type Connection = BufReader<TcpStream>;
 
-/// Answers `hello`, and echoes a websocket. On /cut it leaves a response unfinished.
+/// Answers `hello`, and echoes a websocket. On /cut it leaves a response unfinished, and on /slow it gives none.
 async fn start_server() -> (SocketAddr, AbortOnDropHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -36,6 +36,9 @@ async fn serve(mut client: Connection) {
         }
         if head.is_empty() {
             return;
+        }
+        if head.contains("/slow") {
+            return drop(client.read_to_end(&mut Vec::new()).await);
         }
         if head.contains("/cut") {
             return client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhello").await.unwrap();
@@ -137,6 +140,8 @@ async fn without_a_daemon_only_public_streams_outlast_a_minute() {
     assert!(echoes(&mut private).await);
     let_pass(20).await;
     assert!(!echoes(&mut private).await && echoes(&mut public).await);
+    let _waits = connect(&gateway).await;
+    let_pass(60).await;
     assert_eq!(TcpStream::connect(gateway.address).await.unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     drop(public);
     gateway.task.await.unwrap().unwrap();
@@ -179,4 +184,22 @@ async fn the_log_has_the_cause_of_each_failure() {
         assert!(log.contains(part), "{log}");
     }
     assert!(!log.contains("sesame"), "{log}");
+}
+
+#[tokio::test]
+async fn silence_ends_a_request_once_and_a_websocket_with_its_cause() {
+    let (cluster, (server, _serving)) = (Cluster::new(), start_server().await);
+    cluster.set("site.localhost", Site::public(server));
+    let (gateway, daemon) = Gateway::start(&cluster).await;
+    let mut websocket = open_websocket(&gateway, "site").await;
+    let mut client = connect(&gateway).await;
+    send(&mut client, "site", "/slow", "").await;
+    while cluster.holds.receiver_count() < 2 {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let_pass(320).await;
+    assert!(read_head(&mut client).await.starts_with("http/1.1 504"));
+    assert!(websocket.read_u8().await.is_err());
+    let log = daemon.requests(server).await;
+    assert!(log.contains("the response was cut: there was no data for 300 seconds"), "{log}");
 }

@@ -43,7 +43,7 @@ pub fn job_processes(data: &Path) -> Vec<u32> {
     pids
 }
 
-/// A gateway would wait a minute for the node's next daemon.
+/// A gateway would wait for the node's next daemon.
 fn end_gateways(data: &Path) {
     for socket in std::fs::read_dir(data.join("gateways")).into_iter().flatten().flatten() {
         let name = socket.file_name().into_string().unwrap();

@@ -159,6 +159,7 @@ crash_and_start() { kill -KILL "$pid" && eventually has vms/g state failed && bl
 restart_daemon() {
     local node
     node=$(value vms/g node)
+    blixard node extend-lease "$node" for=20s >/dev/null || return
     lab kill "$node"
     lab start "$node"
     eventually cat sync
