@@ -104,7 +104,7 @@ impl Client {
             return Ok(page(StatusCode::SERVICE_UNAVAILABLE, "This node is not available now."));
         };
         let Some(target) = visit.decision.target else {
-            // The client has taken this node for the server of a second name. With 421, it resolves that name anew.
+            // The client has taken this node for the server of a second name. With 421, it resolves that name again.
             let is_misdirected = self.tls_name.as_ref().is_some_and(|name| *name != origin.host);
             let status = if is_misdirected { StatusCode::MISDIRECTED_REQUEST } else { StatusCode::NOT_FOUND };
             return Ok(page(status, "No VM has this name."));

@@ -33,4 +33,9 @@ blixard_node_gateway_requests_total{outcome="refused"} 1
 
 # The old gateway still follows the rules, and exits after its last stream.
 $ gateways() { [ $(ls $SCRATCH/beta/data/gateways | wc -l) = $1 ]; }; eventually gateways 2; blixard set site users= 2>/dev/null; wait $websocket || true; gateways 2
-$ blixard set site egress=other.example 2>/dev/null; eventually gateways 1; clean_up
+$ blixard set site egress=other.example 2>/dev/null; eventually gateways 1
+
+# If no daemon comes, the gateway ends a guest's outgoing stream.
+$ has_stream() { nsenter -t $outside -n ss -Htn state established sport 22 | grep .; }; eventually fails has_stream
+$ blixard set site egress=api.example:22 2>/dev/null; guest site "setsid sh -c 'until [ -s /open ]; do (sleep 1d &) | nc api.example 22 >/open; done' >/dev/null 2>&1 &"; eventually guest site 'grep greeting /open'
+$ echo extend-lease for=3m >nodes/beta/ctl; lab stop beta; has_stream >/dev/null; eventually fails has_stream; lab start beta; clean_up

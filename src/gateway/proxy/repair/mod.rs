@@ -1,6 +1,6 @@
 //! Rewrites requests that web servers accept and hyper refuses, before hyper reads them.
 //!
-//! hyper still parses and checks all input, and writes each request anew. A mistake here can therefore damage a
+//! hyper still parses and checks all input, and serialises each request again. A mistake here can therefore damage a
 //! client's own request, but cannot smuggle one. Input that is not understood passes unchanged.
 
 mod http1;
