@@ -20,6 +20,7 @@ pub const WARNED_ATTRIBUTES: &[&str] = &[
     "host",
     "cors",
     "idle",
+    "hostdev",
 ];
 
 /// One line of the reply, without its newline.

@@ -88,6 +88,9 @@ pub(super) async fn save(
 ) -> Result<Saved, Failure> {
     let id = &vm.id.to_string();
     let label = vm.name.as_deref().unwrap_or(id);
+    for hostdev in &vm.hostdevs {
+        note(format!("a disk that hostdev {} gives to {label} is not in the backup", hostdev.name));
+    }
     let mut manifest = Manifest {
         name: vm.name.clone(),
         created: now(),

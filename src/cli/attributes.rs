@@ -16,6 +16,7 @@ pub(super) fn of(path: &[&str]) -> Vec<AttributeDoc> {
         ["launch" | "restore-vm"] | ["vm", "launch" | "restore-vm"] => ("vm", "create"),
         ["set" | "fork"] | ["vm", "set" | "fork"] => ("vm", "set"),
         ["run"] => ("job", "create"),
+        ["hostdev", verb] => ("hostdev", verb),
         ["new", noun] | [noun, "add" | "import"] => (noun, "create"),
         [noun, verb] => (noun, verb),
         _ => return Vec::new(),
@@ -28,7 +29,7 @@ pub(super) fn of(path: &[&str]) -> Vec<AttributeDoc> {
 }
 
 fn of_verb(kind: &Kind, verb: &str) -> Vec<AttributeDoc> {
-    let of_kind = if verb == "set" { kind.attributes() } else { Vec::new() };
+    let of_kind = if verb == "set" || kind.directory == "hostdevs" { kind.attributes() } else { Vec::new() };
     let describe = |name: &&str| match *name {
         "version" => AttributeDoc::new(name, "N", "act only if the object has this version"),
         "id" => AttributeDoc::new(name, "KEY", "act only once for this key"),

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str, Option<&str>); 10] = [
     ("Jobs", "run jobs cancel", None),
     (
         "Other objects; each has list, show, create and its verbs",
-        "vm volume storage plan node image pool users queue hook secret tofu operation adapter",
+        "vm volume storage hostdev plan node image pool users queue hook secret tofu operation adapter",
         None,
     ),
     ("Watching", "status top dashboard usage sql", None),

@@ -73,6 +73,15 @@ impl Call {
         &self.warnings
     }
 
+    /// Waits for the first warnings, or else for the outcome.
+    #[doc(hidden)]
+    pub async fn first_warnings(&mut self) -> Result<Vec<String>, Error> {
+        while self.warnings.is_empty() && !matches!(self.source, Source::Ended(_)) {
+            self.receive().await?;
+        }
+        Ok(self.warnings.clone())
+    }
+
     async fn receive(&mut self) -> Result<(), Error> {
         let lines = match &mut self.source {
             Source::Ended(_) => return Ok(()),

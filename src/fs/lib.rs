@@ -15,6 +15,7 @@ mod denied;
 mod forward;
 mod history;
 mod hooks;
+mod hostdevs;
 mod images;
 mod ipam;
 mod jobs;

@@ -43,6 +43,7 @@ pub(super) static LAYOUT: Layout = Layout {
         &volumes::KIND,
         &crate::storage::KIND,
         &crate::plans::KIND,
+        &crate::hostdevs::KIND,
     ],
 };
 

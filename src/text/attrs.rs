@@ -20,7 +20,7 @@ const WORDS_CAPACITY: usize = 8;
 /// The attributes that a line may give more than once. Lines are parsed before their attribute table is known; the
 /// tests of each table check that its repeatable rows are listed here.
 const REPEATABLE: &[&str] =
-    &["ssh-key", "publish", "allow", "check", "env", "secret", "nic", "egress", "mount", "file"];
+    &["ssh-key", "publish", "allow", "check", "env", "secret", "nic", "egress", "mount", "file", "device"];
 
 /// One word of a line.
 #[derive(Debug, Clone, PartialEq, Eq)]

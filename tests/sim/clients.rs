@@ -46,6 +46,10 @@ impl SimClient {
             if !self.world.busy.load(Ordering::Relaxed) {
                 continue;
             }
+            if self.world.has_volumes() && self.world.random().percent(12) {
+                migration::hostdev_client::act(&self).await;
+                continue;
+            }
             if self.world.has_volumes() && self.world.random().percent(50) {
                 migration::volume_client::act(&self).await;
                 continue;

@@ -2,6 +2,7 @@
 
 use crate::job_oracle::used_by_jobs;
 use crate::migration::MigrationCounts;
+use blixard::engine::state::vm::device::Plug;
 use blixard::engine::state::{ActualState, Command, Entry, Node, NodeId, NodeScheduleState, State, Vm, VmId, VmVerb};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,6 +62,9 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     if !state.images.named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
         return Some("the node lacks the image".to_owned());
     }
+    if let Some(name) = vm.spec.hostdevs.iter().find(|name| state.hostdevs.selector(name, node.id).is_none()) {
+        return Some(format!("the node has no device for hostdev {name}"));
+    }
     if let Some(group) = &constraints.anti_affinity
         && let Some(other) = others().find(|other| is_anti_affine(other, group) && is_at(other, node.id))
     {
@@ -73,6 +77,13 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
         }
     }
     None
+}
+
+/// A hostdev of the VM whose device on this node another VM has.
+fn contested_hostdev<'v>(state: &State, vm: &'v Vm, node: NodeId) -> Option<&'v str> {
+    let others = || state.vms.iter().filter(|other| other.id != vm.id && is_at(other, node));
+    let is_taken = |name: &&str| others().flat_map(|other| &other.plugs).any(|plug| plug.hostdev() == Some(*name));
+    vm.plugs.iter().filter_map(Plug::hostdev).find(is_taken)
 }
 
 impl PlacementOracle {
@@ -113,6 +124,11 @@ impl PlacementOracle {
                     vm.node,
                     vm.operations.reserved()
                 ));
+            }
+            for node in [vm.node, vm.operations.reserved()].into_iter().flatten().filter(|node| is_at(vm, *node)) {
+                if let Some(name) = contested_hostdev(after, vm, node) {
+                    violations.push(format!("vm {} shares hostdev {name} on node {node} with another VM", vm.id));
+                }
             }
             // A clone gets its first generation without a start.
             if vm.generation > old.map_or(u64::from(vm.volume.is_unfinished_clone), |old| old.generation) {
@@ -209,6 +225,7 @@ impl PlacementOracle {
         state.nodes.iter().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
             let (memory, cpus) = self.usage(state, node.id, Some(vm.id));
             unfit_reason(state, vm, node).is_none()
+                && contested_hostdev(state, vm, node.id).is_none()
                 && vm.resume.as_ref().is_none_or(|resume| node.missing_hardware(&resume.memory.hardware).is_none())
                 && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
                 && cpus + u64::from(vm.spec.cpus) <= capacity(node).1

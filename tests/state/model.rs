@@ -195,6 +195,7 @@ impl Model {
             Command::ImagePrune { .. } => panic!("updates of images have their own model"),
             Command::ImageSetUsers { .. } | Command::Declare(_) => panic!("sharing and specs have their own tests"),
             Command::Storage { .. } | Command::Plan { .. } => panic!("storages and plans have their own tests"),
+            Command::Hostdev { .. } | Command::HostDevices { .. } => panic!("hostdevs have their own model"),
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own model")
             }
@@ -458,7 +459,7 @@ impl Model {
         let ip = self.lease(id, spec)?;
         let vm = ModelVm {
             name: name.map(str::to_owned),
-            spec: VmSpec { hardware: spec.hardware.or(Some(2)), ..spec.clone() },
+            spec: VmSpec { hardware: spec.hardware.or(Some(3)), ..spec.clone() },
             owner: Self::name_of(by),
             row: "S/defined".to_owned(),
             generation: 0,
@@ -647,7 +648,9 @@ impl Model {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {
                 panic!("the model has no disk images")
             }
+            VmReport::HostdevProblems(_) => panic!("hostdevs have their own model"),
             VmReport::FileSystems(_) => panic!("services have their own tests"),
+            VmReport::QemuGaReady | VmReport::GuestAddresses(_) => panic!("foreign guests have their own tests"),
             VmReport::GrowFailed { .. } => panic!("calls have their own model"),
             VmReport::Idle | VmReport::Wake | VmReport::KeptAwake { .. } => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),

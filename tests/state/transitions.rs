@@ -239,6 +239,9 @@ fn table_is_complete_and_closed() {
         | VmReport::GrowFailed { .. }
         | VmReport::FileSystems(_)
         | VmReport::KeptAwake { .. }
+        | VmReport::QemuGaReady
+        | VmReport::GuestAddresses(_)
+        | VmReport::HostdevProblems(_)
         | VmReport::Device { .. }
         | VmReport::StorageMove { .. }
         | VmReport::Irreversible { .. }

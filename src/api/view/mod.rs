@@ -10,6 +10,7 @@ mod cluster;
 mod declare;
 mod health;
 mod hook;
+mod hostdev;
 mod image;
 mod job;
 mod node;
@@ -28,6 +29,7 @@ mod workspace;
 pub use cluster::{Clock, ClusterStatus, Me, Version};
 pub use health::Health;
 pub use hook::{Hook, HookState};
+pub use hostdev::{Hostdev, NodeDevice};
 pub use image::{Image, ImageState};
 pub use job::{Adapter, Job, JobExit, JobInput, JobRoute, JobRow, JobState, Queue, QueueState};
 pub use node::{Node, NodeLocal, NodeRole, NodeRow, NodeSpec, NodeState, Problem, Schedule};
@@ -41,7 +43,7 @@ pub use usage::UsageRow;
 pub use user::{Resources, Role, User};
 pub use vm::{
     Attachment, CloudInit, DesiredState, DeviceState, DiskWrite, FileSystem, Machine, MigrationPhase, Nic,
-    ServiceState, Vm, VmRow, VmState,
+    ServiceState, Vm, VmHostdev, VmRow, VmState,
 };
 pub use volume::{Storage, Volume, VolumeState};
 pub use workspace::{Workspace, WorkspaceState};

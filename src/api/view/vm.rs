@@ -82,10 +82,22 @@ pub struct Vm {
     pub first_image: Option<String>,
     /// Increases with each start.
     pub generation: u64,
+    /// The VM generation ID that its firmware reports. It changes at a revert or a restore.
+    #[serde(skip_serializing_if = "is_default")]
+    pub generation_id: Option<String>,
+    /// The addresses of its NICs according to qemu-guest-agent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub guest_addresses: Vec<IpAddr>,
+    /// `qemu-ga` if that has answered in place of Blixard's own agent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub guest_agent: Option<String>,
     /// Its guest agent has answered.
     pub guest_ready: bool,
     /// The result of its checks, if it has any.
     pub health: Option<Health>,
+    /// The USB and PCI devices that it has been given.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hostdevs: Vec<VmHostdev>,
     /// Its number, which is never reused.
     pub id: u64,
     /// Tells it from other VMs that have had its name or number.
@@ -278,6 +290,18 @@ pub struct Attachment {
     pub name: String,
     /// The serial number that the guest sees.
     pub serial: String,
+    pub state: DeviceState,
+}
+
+/// A hostdev as a device of a VM.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VmHostdev {
+    /// The hostdev's name.
+    pub name: String,
+    /// Why the running guest lacks the device now.
+    pub problem: Option<String>,
     pub state: DeviceState,
 }
 

@@ -1,6 +1,7 @@
 //! `list`, `show`, `create`, `delete` and the verbs of `ctl`, for every kind of object.
 
 mod forget;
+mod hostdevs;
 pub(crate) mod read;
 pub(crate) mod write;
 
@@ -9,6 +10,7 @@ use crate::kind::VerbDoc;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use hostdevs::Inventory;
 use read::{List, Show};
 use std::process::ExitCode;
 use write::{Create, Delete, Verb};
@@ -23,6 +25,7 @@ pub struct ObjectCommand {
 enum Action {
     List(List),
     Show(Show),
+    Inventory(Inventory),
     Create(Create),
     Delete(Delete),
     Verb(String, Verb),
@@ -30,7 +33,11 @@ enum Action {
 
 /// The verb that `delete` writes. A node calls it `remove`.
 pub(super) fn delete_verb(kind: &Kind) -> Option<&'static str> {
-    kind.verbs.iter().map(|verb| verb.name).find(|name| matches!(*name, "delete" | "remove"))
+    ["delete", "remove"].into_iter().find(|name| has_verb(kind, name))
+}
+
+fn has_verb(kind: &Kind, name: &str) -> bool {
+    kind.verbs.iter().any(|verb| verb.name == name)
 }
 
 /// The subcommands of a kind.
@@ -38,12 +45,19 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
     let list = List::augment_args(Command::new("list")).about(format!("List the {}s", kind.facts.noun));
     let show = Show::augment_args(Command::new("show")).about("Print the status of one");
     let create = kind.has_new.then(|| Create::augment_args(Command::new("create")).about("Create one"));
-    [list, show].into_iter().chain(create).chain(kind.verbs.iter().map(|verb| verb_command(kind, verb))).collect()
+    let mut commands = Vec::from_iter([list, show].into_iter().chain(create));
+    if kind.directory == "nodes" {
+        commands.push(Inventory::augment_args(Command::new("hostdevs")).about("List a node's USB and PCI devices"));
+    }
+    commands.extend(kind.verbs.iter().map(|verb| verb_command(kind, verb)));
+    commands
 }
 
 fn verb_command(kind: &Kind, verb: &VerbDoc) -> Command {
     let command = if delete_verb(kind) == Some(verb.name) {
-        Delete::augment_args(Command::new("delete").alias("remove"))
+        let command = Delete::augment_args(Command::new("delete"));
+        // A hostdev's `remove` is another verb.
+        if verb.name == "delete" && has_verb(kind, "remove") { command } else { command.alias("remove") }
     } else {
         Verb::augment_args(Command::new(verb.name))
             .mut_arg("wait", |arg| arg.hide(!kind.has_wait))
@@ -63,6 +77,7 @@ impl ObjectCommand {
         let action = match name {
             "list" => Action::List(List::from_arg_matches(matches)?),
             "show" => Action::Show(Show::from_arg_matches(matches)?),
+            "hostdevs" => Action::Inventory(Inventory::from_arg_matches(matches)?),
             "create" => Action::Create(Create::from_arg_matches(matches)?),
             "delete" => Action::Delete(Delete::from_arg_matches(matches)?),
             verb => Action::Verb(verb.to_owned(), Verb::from_arg_matches(matches)?),
@@ -80,6 +95,7 @@ impl ObjectCommand {
         match &self.action {
             Action::List(list) => list.run(client, kind).await?,
             Action::Show(show) => show.run(client, kind).await?,
+            Action::Inventory(inventory) => inventory.run(client, kind).await?,
             Action::Create(create) => create.run(client, kind).await?,
             Action::Delete(delete) => return delete.run(client, kind, delete_verb(kind).unwrap_or_default()).await,
             Action::Verb(name, verb) => return verb.run(client, kind, name).await,

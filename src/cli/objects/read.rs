@@ -70,7 +70,7 @@ pub(crate) async fn find_all(client: &Cluster, kind: &Kind, names: &[String]) ->
     Ok(all)
 }
 
-async fn find(client: &Cluster, kind: &Kind, name: &str) -> Result<Found, Failure> {
+pub(super) async fn find(client: &Cluster, kind: &Kind, name: &str) -> Result<Found, Failure> {
     let names: Names = read_one(client, kind, name).await?;
     let entry = names.number().filter(|_| kind.is_numbered).unwrap_or_else(|| name.to_owned());
     Ok(Found { directory: format!("{}/{entry}", kind.directory), label: names.label() })

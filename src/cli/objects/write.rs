@@ -1,7 +1,7 @@
 //! Creates and deletes objects, and writes verbs to them.
 
-use super::forget;
 use super::read::{Found, find_all, read_one};
+use super::{forget, hostdevs};
 use crate::files::{WaitFile, WaitTimeout};
 use crate::kind::Kind;
 use blixard_client::internal::line;
@@ -105,7 +105,11 @@ impl Verb {
     async fn send(&self, client: &Cluster, found: &Found, verb: &str, attrs: &[String]) -> Result<(), Failure> {
         let directory = &found.directory;
         let wait_file = WaitFile::open_if_requested(client, directory, self.wait).await?;
+        let meets_hostdev = matches!(verb, "drain" | "leave") && hostdevs::is_any_held_on(client, &found.label).await;
         let mut call = client.call(directory, &verb_line(verb, attrs)).await?;
+        if meets_hostdev {
+            hostdevs::announce_drain(&mut call).await;
+        }
         if let Some(file) = wait_file {
             file.print_state(&[]).await?;
         }
@@ -166,6 +170,10 @@ async fn await_creation(client: &Cluster, kind: &Kind, name: &str) -> Result<(),
             let plan: view::Plan = settled(client, directory).await?;
             plan.warnings.iter().for_each(warn);
             plan.error
+        }
+        "hostdevs" => {
+            client.view::<view::Hostdev>(directory).await?.warnings.iter().for_each(warn);
+            None
         }
         _ => None,
     };

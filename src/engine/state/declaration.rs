@@ -49,6 +49,7 @@ impl State {
             ObjectKind::Queue => self.queues.id_of(name).map(|_| Subject::Queue(name.into())),
             ObjectKind::Volume => self.volumes.named(name).map(|_| Subject::Volume(name.into())),
             ObjectKind::Storage => self.storages.named(name).map(|_| Subject::Storage(name.into())),
+            ObjectKind::Hostdev => self.hostdevs.named(name).map(|_| Subject::Hostdev(name.into())),
             ObjectKind::Plan => self.plans.named(name).ok().map(|_| Subject::Plan(name.into())),
             _ => None,
         }

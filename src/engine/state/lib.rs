@@ -16,6 +16,7 @@
 //! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
 //! | `call` | [`Calls`] | the outcome of each write to a `call` file, and the verbs that wait for a VM |
 //! | `storage` | [`Storages`] | Ceph pools, and which nodes can use them |
+//! | `hostdev` | [`Hostdevs`] | the nodes' USB and PCI devices, their names, and the VMs that have them |
 //! | `backup` | [`Plans`] | backup plans and their runs |
 //! | `job` | [`Jobs`], [`Adapters`] | [`Job`] and its state diagram, [`JobSpec`], input, arrays, schedules, quotas |
 //! | `queue` | [`Queues`] | which ready job starts next |
@@ -62,6 +63,7 @@ mod family;
 mod format;
 mod health;
 pub mod hook;
+pub mod hostdev;
 pub mod image;
 pub mod ingress;
 pub mod job;
@@ -96,6 +98,7 @@ pub use format::encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FO
 pub use health::HealthState;
 pub use hook::HookVerb;
 pub use hook::table::Hooks;
+pub use hostdev::Hostdevs;
 pub use image::table::Images;
 pub use image::{CONTAINER_KERNEL, DiskFormat, DiskImage, Firmware, Image};
 pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
@@ -243,6 +246,7 @@ pub struct State {
     pub operations: Operations,
     pub calls: Calls,
     pub storages: Storages,
+    pub hostdevs: Hostdevs,
     pub plans: Plans,
     pub clocks: clocks::Clocks,
     owner_changes: backup::owners::OwnerChanges,

@@ -48,6 +48,7 @@ impl State {
         new.secrets.restore();
         new.hooks.restore(seq, now);
         new.plans.restore(seq, now);
+        new.hostdevs.restore(seq, now);
         new.workspaces.restore(seq, now);
         new.users.restore();
         new.calls.restore();
@@ -68,6 +69,7 @@ impl State {
             ObjectKind::Volume,
             ObjectKind::Storage,
             ObjectKind::Plan,
+            ObjectKind::Hostdev,
         ] {
             new.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }

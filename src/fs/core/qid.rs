@@ -35,6 +35,7 @@ pub(crate) mod kind {
     pub(crate) const VOLUMES: u8 = 15;
     pub(crate) const STORAGE: u8 = 16;
     pub(crate) const PLANS: u8 = 17;
+    pub(crate) const HOSTDEVS: u8 = 18;
 }
 
 /// The numbers of the root's files that reveal nothing about other users, so that confined users see them too.

@@ -152,6 +152,13 @@ static OBJECT_FILES: &[FileDef] = &[
         help: "blocks during a drain, then gives its schedule, or failed",
     },
     CALL.numbered(17),
+    FileDef {
+        number: 18,
+        name: "hostdevs",
+        content: FileContent::Live(crate::hostdevs::render::inventory),
+        readers: Readers::USERS,
+        help: "its USB and PCI devices, with their IOMMU groups, drivers, hostdevs and VMs",
+    },
 ];
 
 static CALL: CallFile = CallFile::of(VERBS);

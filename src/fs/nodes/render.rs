@@ -114,6 +114,18 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("disk-ratio", percent::print(view.spec.disk_ratio))
         .line("disk-promised", size::print(view.disk_promised))
         .line("changed", view.changed);
+    for (vm, target) in request.state.drained_hostdev_vms(node) {
+        // The others have a line `stays`.
+        if let Ok(target) = target {
+            let reason = "it has a hostdev and cannot migrate live";
+            text = text
+                .line("restarts", format!("vms/{}: {reason}, so it is stopped and started on {}", vm.id, target.name));
+        }
+    }
+    // A node that is down may have none of the problems that it last reported.
+    for problem in node.problems.iter().filter(|_| node.is_live()) {
+        text = text.line("problem", format!("{}: {}", problem.part, problem.reason));
+    }
     for (vm, reason) in request.state.drain_blockers(node) {
         text = text.line("stays", format!("vms/{vm}: {reason}"));
     }

@@ -27,6 +27,7 @@ impl Field {
             "users" => USERS,
             "volumes" => VOLUMES,
             "backups" => PLANS,
+            "hostdevs" => HOSTDEVS,
             _ => &[],
         };
         let own = rows.iter().find(|row| row.name == name && row.verbs.split(' ').any(|listed| listed == verb));
@@ -119,10 +120,19 @@ const VOLUMES: &[Field] = &[
 
 const PLANS: &[Field] = &[field("new set", "node").one_of("nodes")];
 
+const HOSTDEVS: &[Field] = &[
+    field("new add remove", "node").one_of("nodes").help("the node that has the device").required(),
+    field("add", "usb").form("VENDOR:PRODUCT").help("the USB device with this id"),
+    field("add", "serial").form("SERIAL").help("the USB device with this serial number"),
+    field("add", "port").form("BUS-PORT").help("the USB device in this port, such as 1-2.3"),
+    field("add", "pci").form("ADDRESS").help("the PCI device at this address, with its whole IOMMU group"),
+];
+
 /// The values with which `set` clears attributes: the kind, the value and the attributes. Those of VMs are computed.
 pub(super) const RESETS: &[(&str, &str, &str)] = &[
     ("nodes", "", "labels"),
     ("images", "", "users"),
+    ("hostdevs", "", "users"),
     ("queues", "none", "running-max per-user-max per-second allow-isolation"),
     ("users", "", "within"),
     ("users", "none", "vms-max cpus-max memory-max disk-max images-max queued-jobs-max"),

@@ -38,6 +38,7 @@ fn schema() -> Value {
         &volumes::KIND,
         &crate::storage::KIND,
         &crate::plans::KIND,
+        &crate::hostdevs::KIND,
     ];
     let creatable = Vec::from_iter(kinds.into_iter().filter(|kind| kind.clone_file().is_some()));
     json!({

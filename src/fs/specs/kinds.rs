@@ -1,7 +1,7 @@
 //! The kinds of object in a spec file: how each is printed, and which commands make it match a line.
 
 use super::line::{Commands, Line, unexpected};
-use super::{storage, vm};
+use super::{hostdev, storage, vm};
 use crate::core::table::{KindTable, RequestContext};
 use crate::{hooks, ipam, jobs, users, vms};
 use blixard_engine_state::hook::HookChanges;
@@ -23,12 +23,13 @@ pub(super) struct Kind {
 }
 
 /// In the order of their creation.
-pub(super) static KINDS: [Kind; 8] = [
+pub(super) static KINDS: [Kind; 9] = [
     Kind { table: &users::KIND, print: print_user, commands: user },
     Kind { table: &ipam::KIND, print: |state, id| ipam::by_id(state, id).map(ipam::spec), commands: pool },
     Kind { table: &jobs::queues::KIND, print: print_queue, commands: queue },
     Kind { table: &crate::storage::KIND, print: storage::print_storage, commands: storage::storage },
     Kind { table: &crate::volumes::KIND, print: storage::print_volume, commands: storage::volume },
+    Kind { table: &crate::hostdevs::KIND, print: hostdev::print, commands: hostdev::commands },
     Kind { table: &vms::KIND, print: vm::print, commands: vm::commands },
     Kind { table: &crate::plans::KIND, print: storage::print_plan, commands: storage::plan },
     Kind { table: &hooks::KIND, print: print_hook, commands: hook },

@@ -2,6 +2,7 @@
 
 mod compare;
 mod document;
+mod hostdev;
 mod kinds;
 mod line;
 mod plan;
@@ -30,7 +31,7 @@ diff              # only show the changes
 apply             # make them; if a line is refused, nothing is changed
 apply prune=yes   # also delete the objects of the file's set that it no longer has; diff takes it too
 # A spec file has lines such as `vm name=web image=debian`, with the attributes of that kind's `new`. The kinds are
-# user, pool, queue, storage, volume, vm, plan and hook. `set name=NAME` names the set of the objects that it creates.
+# user, pool, queue, storage, volume, hostdev, vm, plan and hook. `set name=NAME` puts the objects it creates in a set.
 ";
 
 pub(super) fn open_export(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

@@ -261,6 +261,7 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
             (state.ipam.pool(name)?.leases().len() > 0).then_some("it has VMs; prune again when they are gone")
         }
         ObjectKind::Volume => Some("only 'blixard volume delete' deletes a volume"),
+        ObjectKind::Hostdev => state.is_hostdev_wanted(name).then_some("a VM has it"),
         ObjectKind::Storage => {
             let disks = state.vms.iter().map(|vm| &vm.volume.shared_storage);
             let mut disks = disks.chain(state.volumes.iter().map(|volume| &volume.shared_storage));
@@ -271,6 +272,7 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
             let mut vms = state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting);
             let is_named = vms.any(|vm| *vm.owner == *name || is_among(&vm.spec.users))
                 || state.ipam.pools().any(|pool| is_among(pool.settings().users()))
+                || state.hostdevs.iter().any(|hostdev| is_among(&hostdev.users))
                 || state.volumes.iter().any(|volume| *volume.owner == *name)
                 || state.hooks.iter().any(|hook| *hook.owner == *name);
             is_named.then_some("an owner= or a users= has that name; 'blixard user delete' revokes it now")

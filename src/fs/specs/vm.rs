@@ -77,6 +77,7 @@ fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
     }
     keep_order(&old.spec.service.files, &mut new.service.files);
     keep_order(&old.spec.checks, &mut new.checks);
+    keep_order(&old.spec.hostdevs, &mut new.hostdevs);
     new.mac.take_if(|mac| *mac == old.mac());
     new.storage.take_if(|name| !old.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));
     new.volumes.retain(|name| !state.volumes.attached_to(old).any(|volume| *volume.name == **name));

@@ -1,8 +1,8 @@
-//! A VM's volumes, NICs and drives: the lines of their verbs, and their text.
+//! A VM's volumes, NICs, drives and hostdevs: the lines of their verbs, and their text.
 
 use super::attrs::parse_name;
 use crate::core::verbs::Attributes;
-use crate::core::views::{build, keyword, owned};
+use crate::core::views::{build, keyword, non_empty, owned};
 use blixard_api::view;
 use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::device::{DeviceKind, DeviceVerb, NicSpec, Plug, PlugPhase};
@@ -76,6 +76,9 @@ pub(super) fn list(state: &State, vm: &Vm) -> String {
     for (slot, nic) in vm.nics() {
         row([&nic.spec.name, "nic", &phase(slot), &nic.spec.pool, &nic.ip.to_string(), &nic.mac.to_string()]);
     }
+    for plug in vm.plugs.iter().filter(|plug| plug.hostdev().is_some()) {
+        row([plug.name(), "hostdev", &phase(plug.slot), plug.name(), "", ""]);
+    }
     table.print()
 }
 
@@ -92,8 +95,13 @@ fn progress(vm: &Vm) -> Option<&str> {
 pub(super) fn add_status_lines(text: KeyValues, view: &view::Vm, current: &VmSpec) -> KeyValues {
     let volumes = Vec::from_iter(view.volumes.iter().map(|volume| &volume.name));
     let nics = Vec::from_iter(view.nics.iter().map(|nic| &nic.name));
+    let hostdevs = Vec::from_iter(view.hostdevs.iter().map(|hostdev| &hostdev.name));
+    let problem = |hostdev: &view::VmHostdev| Some(format!("{}: {}", hostdev.name, hostdev.problem.as_ref()?));
+    let problems = Vec::from_iter(view.hostdevs.iter().filter_map(problem)).join("; ");
     text.optional_line("volumes", comma_list::print_any(&volumes))
         .optional_line("nics", comma_list::print_any(&nics))
+        .optional_line("hostdevs", comma_list::print_any(&hostdevs))
+        .optional_line("hostdev-problems", non_empty(&problems))
         .optional_line("display", view.display.as_ref())
         .optional_line("tpm", current.has_tpm().then_some("yes"))
         .optional_line("secure-boot", current.has_secure_boot().then_some("yes"))
@@ -119,8 +127,16 @@ pub(super) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
             state: keyword(plug.phase),
         }));
     }
+    for plug in vm.plugs.iter().filter(|plug| plug.hostdev().is_some()) {
+        let problem = vm.hostdev_problems().iter().find(|problem| problem.name == plug.name());
+        view.hostdevs.push(build!(view::VmHostdev {
+            name: plug.name().to_owned(),
+            problem: problem.map(|problem| problem.reason.clone()),
+            state: keyword(plug.phase),
+        }));
+    }
     let current = vm.effective_spec();
-    view.display = owned(current.display.filter(|_| current.has_display()));
+    view.display = owned(current.has_display().then(|| current.display()));
     view.devices = owned(progress(vm));
     view.device_error = owned(vm.operations.last.device_error.as_deref());
 }

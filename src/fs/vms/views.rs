@@ -16,6 +16,7 @@ pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
     view.machine = vm.is_active().then(|| machine(vm.effective_spec()));
     view.identity = Some(vm.identity().to_string());
     view.instance_id = vm.boot.is_some().then(|| vm.instance_id(state));
+    view.generation_id = vm.generation_id(state);
     view.next_image_sha256 = owned(system_sha256(state, vm, &vm.spec));
     view.snapshots = vm.volume.snapshots.iter().map(snapshot).collect();
     view
@@ -39,7 +40,9 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         falling_asleep: vm.is_falling_asleep(),
         waking: vm.is_waking(),
         started: vm.run.started.map(|at| rfc3339(at.millis())),
-        guest_ready: vm.run.guest_ready,
+        guest_ready: vm.run.has_any_agent(),
+        guest_agent: vm.run.has_qemu_ga.then(|| "qemu-ga".to_owned()),
+        guest_addresses: vm.run.guest_addresses.to_vec(),
         container: vm.is_container(),
         service: vm.service_state().map(Into::into),
         file_systems: vm.file_systems().iter().map(file_system).collect(),

@@ -3,7 +3,7 @@
 use crate::core::table::RequestContext;
 use blixard_api::call::WARNED_ATTRIBUTES;
 use blixard_engine_state::network::{EgressRule, Protocol};
-use blixard_engine_state::{AccessTarget, ObjectKind, State, Vm, VmId};
+use blixard_engine_state::{AccessTarget, NodeId, ObjectKind, State, Vm, VmId};
 use blixard_text::attrs::{AttrLine, without_list_operator};
 use std::collections::BTreeSet;
 
@@ -22,6 +22,7 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
         pause_for_move(vm).map(str::to_owned),
         full_file_systems(vm),
         unmet_constraint(state, vm),
+        unreachable_hostdevs(state, vm),
         shared_node(state, vm),
         other_family(vm),
         confined_user(state, vm),
@@ -42,6 +43,8 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
 /// The last entry that changed the VM or its warning.
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let nodes_changed = is_constrained(vm).then(|| state.directory(ObjectKind::Node).objects.seq);
+    let hostdevs = vm.spec.hostdevs.iter().filter_map(|name| state.hostdevs.named(name));
+    let hostdevs_changed = hostdevs.map(|hostdev| hostdev.changed_seq).max().unwrap_or(0);
     let depends_on_rights = !vm.spec.users.is_empty() || !vm.spec.service.after.is_empty();
     let users_changed = depends_on_rights.then(|| state.directory(ObjectKind::User).objects.seq);
     let names_others = vm.spec.constraints.anti_affinity.is_some() || !vm.spec.service.after.is_empty();
@@ -54,6 +57,7 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let newer_changed = newer_image.and_then(|name| state.images.named(name)).map_or(0, |image| image.changed_seq);
     vm.changed_seq
         .max(newer_changed)
+        .max(hostdevs_changed)
         .max(nodes_changed.max(users_changed).max(vms_changed).max(pools_changed).max(secrets_changed).unwrap_or(0))
 }
 
@@ -100,6 +104,22 @@ fn unmet_constraint(state: &State, vm: &Vm) -> Option<String> {
         };
         format!("there is no node{name}{arch}{labels}, so the VM cannot start: {remedy}")
     })
+}
+
+fn unreachable_hostdevs(state: &State, vm: &Vm) -> Option<String> {
+    if vm.spec.hostdevs.is_empty() {
+        return None;
+    }
+    let names = vm.spec.hostdevs.join(",");
+    let has_all = |node: NodeId| vm.spec.hostdevs.iter().all(|name| state.hostdevs.selector(name, node).is_some());
+    if !state.nodes.iter().any(|node| has_all(node.id)) {
+        return Some(format!("no node has every device of hostdev={names}, so the VM cannot start: see hostdevs/list"));
+    }
+    let node = state.nodes.get(vm.node?).filter(|node| vm.has_local_disk() && !has_all(node.id))?;
+    Some(format!(
+        "its disk's node '{}' lacks a device of hostdev={names}, so the VM cannot start; 'migrate' moves it",
+        node.name
+    ))
 }
 
 fn shared_node(state: &State, vm: &Vm) -> Option<String> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: true };
 const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: false, append: false, nonblock: true };
 
-/// A cluster with one of everything: a named and an unnamed VM, a pool, an image, users and a node.
+/// A cluster with one of everything: a named and an unnamed VM, a pool, an image, users, a hostdev and a node.
 async fn populated() -> Cluster {
     let cluster = Cluster::new().await;
     cluster.create_vm("name=web image=tiny memory=64M").await;
@@ -17,6 +17,7 @@ async fn populated() -> Cluster {
     let ann = cluster.caller(1001);
     cluster.write_as(&ann, "vms/new", "image=tiny name=anns").await.unwrap();
     cluster.write("ipam/new", "name=lab network=10.50.0.0/24").await.unwrap();
+    cluster.write("hostdevs/new", "name=stick node=alpha usb=10c4:ea60").await.unwrap();
     cluster
 }
 

@@ -141,7 +141,9 @@ async fn ids_and_files_are_cacheable_but_names_are_not() {
     assert!(!cluster.server.stat(&cluster.root(), web).unwrap().cacheable, "another VM can take the name");
     for (path, dir, entry) in cluster.all_entries() {
         let named = entry.kind == FileKind::Link
-            || ["nodes", "images", "ipam", "users", "adapters", "storage"].map(|k| cluster.find(k)).contains(&Ok(dir))
+            || ["nodes", "images", "ipam", "users", "adapters", "storage", "hostdevs"]
+                .map(|k| cluster.find(k))
+                .contains(&Ok(dir))
                 && entry.kind == FileKind::Directory;
         // A VM's log belongs to its node, so it changes when the VM moves.
         let moves =

@@ -10,6 +10,7 @@ mod harness;
 mod health;
 mod history;
 mod hooks;
+mod hostdevs;
 mod http;
 mod http_browser;
 mod jobs;

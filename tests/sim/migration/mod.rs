@@ -6,6 +6,7 @@ pub mod client;
 pub mod connections;
 pub mod faults;
 pub mod guest;
+pub mod hostdev_client;
 pub mod settle;
 pub mod snapshots;
 pub mod transfer;

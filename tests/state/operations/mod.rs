@@ -4,6 +4,7 @@ mod backups;
 mod calls;
 mod failover;
 mod families;
+mod hostdevs;
 mod missing;
 mod sleep;
 mod table;

@@ -20,7 +20,7 @@ pub type TreeEntry = (PathBuf, Metadata);
 const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync", "metrics"];
 const VOLATILE_NODE_FILES: &[&str] = &["json", "local", "sessions", "stats", "status", "usage"];
 
-/// A node with one of everything: a running VM, one never started, a deleted one, a pool and users.
+/// A node with one of everything: a running VM, one never started, a deleted one, a pool, users and a hostdev.
 pub fn populated_node() -> Node {
     let node = simulated();
     let id = node.new_vm("name=web image=tiny memory=64M").unwrap();
@@ -32,6 +32,10 @@ pub fn populated_node() -> Node {
     node.delete(gone);
     node.write("ipam/new", "name=lab network=10.50.0.0/24").unwrap();
     node.write("users/new", "name=ann role=operator uid=54321\nname=vic role=viewer uid=54322").unwrap();
+    let nodes: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(node.mount().join("nodes/json")).unwrap()).unwrap();
+    let name = nodes[0]["name"].as_str().unwrap();
+    node.write("hostdevs/new", &format!("name=stick node={name} usb=10c4:ea60 users=ann")).unwrap();
     node
 }
 
@@ -290,8 +294,8 @@ fn every_file_follows_its_format() {
         checked += 1;
         match path.file_name().and_then(OsStr::to_str).unwrap() {
             "status" | "stats" | "health" | "version" | "clock" | "me" | "local" => check_key_values(&path, &text),
-            "certificates" | "denied" | "list" | "devices" | "leases" | "sessions" | "tokens" | "usage"
-            | "vm-usage" => check_table(&path, &text),
+            "certificates" | "denied" | "list" | "devices" | "hostdevs" | "leases" | "sessions" | "tokens"
+            | "usage" | "vm-usage" => check_table(&path, &text),
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "export" => assert!(text.lines().all(|line| line.starts_with("# ") || line.contains(" name=")), "{text}"),

@@ -31,6 +31,11 @@ fn spec_files_are_exported_compared_and_applied() {
 }
 
 #[test]
+fn hostdevs_are_named_given_and_taken_away() {
+    run_transcript(&simulated(), "bash", "hostdevs.sh");
+}
+
+#[test]
 fn the_first_guess_works() {
     run_transcript(&simulated(), "bash", "first-guess.sh");
 }

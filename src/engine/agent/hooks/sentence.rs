@@ -61,6 +61,7 @@ fn subject(subject: &Subject, name: Option<&str>) -> String {
         Subject::Volume(_) => "Volume",
         Subject::Storage(_) => "Storage",
         Subject::Plan(_) => "Backup plan",
+        Subject::Hostdev(_) => "Hostdev",
     };
     let path = subject.to_string();
     format!("{noun} {}", name.or(path.rsplit('/').next()).unwrap_or_default())

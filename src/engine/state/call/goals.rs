@@ -4,10 +4,11 @@
 //! changes nothing, but must wait for the same work.
 
 use super::{Call, Goal, NewFork, Note, VmGoal};
+use crate::hostdev::HostdevVerb;
 use crate::vm::device::{DeviceVerb, Plug};
 use crate::{
-    ActualState, Command, DiskJob, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, Snapshot, SpecChanges, State,
-    Vm, VmId, VmVerb, VolumeVerb,
+    ActualState, Command, DiskJob, NodeId, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, Snapshot,
+    SpecChanges, State, Vm, VmId, VmVerb, VolumeVerb,
 };
 use blixard_util::mutants::{Mutant, injected};
 
@@ -15,6 +16,9 @@ use blixard_util::mutants::{Mutant, injected};
 pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Reply) {
     if let Some(vm) = vm_to_configure(state, command) {
         call.expect(Goal::Vm(vm.id, VmGoal::DeviceSettings));
+    }
+    if let Command::Node { node, verb: NodeVerb::Drain | NodeVerb::Leave, .. } = command {
+        warn_of_drain(call, state, *node);
     }
     match command {
         Command::Vm { vm, verb, conditions } => {
@@ -30,12 +34,27 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
         Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
         Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
+        Command::Hostdev { name, verb: HostdevVerb::Set { .. } } => {
+            state.vms.wanting(name).filter_map(|vm| state.unlisted_owner(vm, name)).for_each(|text| call.warn(text));
+        }
         Command::Plan { name, verb: PlanVerb::Start(task) } => {
             if let Ok(plan) = state.plans.named(name) {
                 call.expect(Goal::Run(plan.id, *task, state.seq()));
             }
         }
         _ => {}
+    }
+}
+
+/// Says what a drain does with the VMs that it cannot migrate live because of a hostdev.
+fn warn_of_drain(call: &mut Call, state: &State, node: NodeId) {
+    let Some(node) = state.nodes.get(node) else { return };
+    for (vm, target) in state.drained_hostdev_vms(node) {
+        let outcome = match target {
+            Ok(target) => format!("the drain stops it and starts it on {}", target.name),
+            Err(reason) => format!("it stays on {}: {reason}", node.name),
+        };
+        call.warn(format!("{} has a hostdev and cannot migrate live, so {outcome}", vm.label()));
     }
 }
 
@@ -117,6 +136,10 @@ impl VmGoals<'_> {
                 if let Some(snapshot) = vm.volume.snapshots.last() {
                     self.call.note(Note::Created(format!("vms/{}/snapshots/{}", vm.id, snapshot.name).into()));
                 }
+                for name in vm.hostdevs() {
+                    self.call
+                        .warn(format!("a disk that hostdev {name} gives to {} is not in the snapshot", vm.label()));
+                }
                 self.await_operation(OperationKind::Snapshot);
             }
             VmVerb::Revert { .. } => self.await_operation(OperationKind::Revert),
@@ -172,6 +195,15 @@ impl VmGoals<'_> {
         }
         if changes.nics.is_some() || changes.edits_list("nic") {
             self.await_plugs(|plug| plug.nic().is_some());
+        }
+        if changes.hostdevs.is_some() || changes.edits_list("hostdev") {
+            self.await_plugs(|plug| plug.hostdev().is_some());
+        }
+        if changes.owner.is_some() {
+            let state = self.state;
+            vm.staying_hostdevs()
+                .filter_map(|name| state.unlisted_owner(vm, name))
+                .for_each(|text| self.call.warn(text));
         }
         for mount in changes.service.mounts.iter().flatten() {
             self.await_plugs(|plug| plug.volume().is_some() && plug.name() == mount.volume);

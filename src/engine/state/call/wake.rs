@@ -44,7 +44,8 @@ fn can_wait(vm: &Vm, verb: &VmVerb) -> bool {
         VmVerb::Revert { .. } | VmVerb::Device(_) => true,
         // A running VM would refuse these too.
         VmVerb::SnapshotMemory { .. } => vm.resuming_spec().is_none(),
-        VmVerb::Set { changes, .. } => changes.mac.is_none(),
+        // A VM that sleeps cannot have a hostdev, so waking it for one would be in vain.
+        VmVerb::Set { changes, .. } => changes.mac.is_none() && changes.hostdevs.as_ref().is_none_or(Vec::is_empty),
         // A VM that is fully asleep takes these as it is.
         VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.is_asleep(),
         _ => false,

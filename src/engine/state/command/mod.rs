@@ -9,6 +9,7 @@ pub use job::{InputPart, InputStep, JobReport, JobVerb};
 pub use vm::{VmReport, VmVerb};
 
 use super::hook::{HookChanges, HookVerb};
+use super::hostdev::{HostDevice, HostdevVerb};
 use super::image::ImportReport;
 use super::secret::{SecretVerb, keys::KeyVerb};
 use super::{
@@ -452,9 +453,23 @@ pub enum Command {
     ImagePrune {
         name: String,
     },
+    /// Creates, changes or deletes a hostdev.
+    Hostdev {
+        name: String,
+        verb: HostdevVerb,
+    },
+    /// Replaces the list of the submitting node's USB and PCI devices.
+    HostDevices {
+        node: NodeId,
+        devices: Vec<HostDevice>,
+    },
 }
 
 impl Command {
+    pub fn report_host_devices(node: NodeId, devices: Vec<HostDevice>) -> Command {
+        Command::HostDevices { node, devices }
+    }
+
     /// Whether the command only stops, removes or revokes something, or sets a retention limit. Users may submit these
     /// on a full disk.
     pub fn frees_resources(&self) -> bool {
@@ -482,6 +497,7 @@ impl Command {
                 | Command::Operation { .. }
                 | Command::ImageForget { .. }
                 | Command::ImagePrune { .. }
+                | Command::Hostdev { verb: HostdevVerb::Remove { .. } | HostdevVerb::Delete, .. }
                 | Command::PoolDelete { .. }
                 | Command::UserDelete { .. }
                 | Command::External(crate::ExternalVerb::Bind { id: None, .. })

@@ -21,6 +21,9 @@ impl Command {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::Call => RULES_CALLS,
+            Command::Hostdev { .. }
+            | Command::HostDevices { .. }
+            | Command::Declare(Declaration::Member { kind: ObjectKind::Hostdev, .. }) => RULES_CALLS,
             Command::Secret { verb: SecretVerb::CreateForUrls { .. } | SecretVerb::SetUrlPlace { .. }, .. } => {
                 RULES_CALLS
             }

@@ -41,6 +41,8 @@ impl fmt::Display for Command {
             }
             Command::Volume { volume, verb, conditions } => write!(f, "volumes/{volume} {verb}{conditions}"),
             Command::Storage { name, verb } => write!(f, "storage/{} {verb}", quote(name)),
+            Command::Hostdev { name, verb } => write!(f, "hostdevs/{} {verb}", quote(name)),
+            Command::HostDevices { devices, .. } => write!(f, "node hostdevs count={}", devices.len()),
             Command::Plan { name, verb } => write!(f, "backups/{} {verb}", quote(name)),
             Command::VolumeReport { volume, report } => write!(f, "volumes/{volume} report {report}"),
             Command::NodeDown => f.write_str("node down"),
@@ -360,6 +362,8 @@ impl fmt::Display for VmReport {
                 quoted_attr(f, "error", error.as_deref())
             }
             VmReport::GuestReady => f.write_str("guest-ready"),
+            VmReport::QemuGaReady => f.write_str("guest-ready agent=qemu-ga"),
+            VmReport::GuestAddresses(all) => write!(f, "guest-addresses count={}", all.len()),
             VmReport::GuestReset => f.write_str("guest-reset"),
             VmReport::DiskLate { copy, reason } => write!(f, "disk-late copy={copy} why={}", quote(reason)),
             VmReport::DiskHere { copy } => write!(f, "disk-here copy={copy}"),
@@ -374,6 +378,7 @@ impl fmt::Display for VmReport {
             VmReport::Idle => f.write_str("idle"),
             // The use may name the guest's peers, which are private.
             VmReport::KeptAwake { .. } => f.write_str("kept-awake"),
+            VmReport::HostdevProblems(all) => write!(f, "hostdev-problems count={}", all.len()),
             VmReport::FileSystems(all) => write!(f, "file-systems count={}", all.len()),
             VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),
             VmReport::Wake => f.write_str("wake"),

@@ -275,6 +275,12 @@ pub enum VmReport {
     FileSystems(Vec<crate::vm::file_systems::FileSystem>),
     /// Another use now keeps a VM with `idle=` awake.
     KeptAwake { by: String },
+    /// qemu-guest-agent has responded, and Blixard's own agent has not.
+    QemuGaReady,
+    /// qemu-guest-agent has reported other addresses.
+    GuestAddresses(Vec<IpAddr>),
+    /// Replaces the list of the USB devices that the running guest lacks.
+    HostdevProblems(Vec<crate::hostdev::HostdevProblem>),
 }
 
 impl VmReport {
@@ -298,6 +304,9 @@ impl VmReport {
             VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
             VmReport::FileSystems(_)
             | VmReport::KeptAwake { .. }
+            | VmReport::HostdevProblems(_)
+            | VmReport::QemuGaReady
+            | VmReport::GuestAddresses(_)
             | VmReport::GrowFailed { .. }
             | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,

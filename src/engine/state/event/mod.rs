@@ -47,6 +47,7 @@ pub enum Subject {
     Volume(Arc<str>),
     Storage(Arc<str>),
     Plan(Arc<str>),
+    Hostdev(Arc<str>),
 }
 
 /// The type and details of an event. The order of variants is part of the stored format: only append.
@@ -304,6 +305,7 @@ impl Subject {
             Subject::Volume(_) => Some(ObjectKind::Volume),
             Subject::Storage(_) => Some(ObjectKind::Storage),
             Subject::Plan(_) => Some(ObjectKind::Plan),
+            Subject::Hostdev(_) => Some(ObjectKind::Hostdev),
         }
     }
 }
@@ -328,6 +330,7 @@ impl fmt::Display for Subject {
             Subject::Volume(name) => write!(f, "volumes/{name}"),
             Subject::Storage(name) => write!(f, "storage/{name}"),
             Subject::Plan(name) => write!(f, "backups/{name}"),
+            Subject::Hostdev(name) => write!(f, "hostdevs/{name}"),
         }
     }
 }

@@ -26,6 +26,7 @@ pub enum ObjectKind {
     Storage,
     /// Backup plans.
     Plan,
+    Hostdev,
 }
 
 /// The entry that last changed something, and its time.

@@ -99,6 +99,8 @@ pub(crate) struct StoredState {
     ingress: crate::ingress::Ingress,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     calls: crate::Calls,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    hostdevs: crate::Hostdevs,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -189,6 +191,7 @@ impl From<StoredState> for State {
             families: stored.families,
             ingress: stored.ingress,
             calls: stored.calls,
+            hostdevs: stored.hostdevs,
             owner_changes: stored.owner_changes,
             workspaces: stored.workspaces,
             operations: stored.operations,
@@ -219,6 +222,7 @@ impl From<State> for StoredState {
             families: state.families,
             ingress: state.ingress,
             calls: state.calls,
+            hostdevs: state.hostdevs,
             owner_changes: state.owner_changes,
             workspaces: state.workspaces,
             operations: state.operations,

@@ -146,6 +146,14 @@ pub(crate) struct StoredVm {
     file_systems: Arc<[FileSystem]>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     kept_awake_by: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    has_qemu_ga: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    guest_addresses: Arc<[IpAddr]>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    replaced_at: u64,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    hostdev_problems: Vec<crate::hostdev::HostdevProblem>,
 }
 
 impl StoredVm {
@@ -215,6 +223,7 @@ impl From<StoredVm> for Vm {
                 found_as: stored.found_as,
                 is_self_contained: stored.is_self_contained,
                 last_snapshot_id: stored.last_snapshot_id,
+                replaced_at: stored.replaced_at,
             },
             run: Run {
                 started_spec: stored.started_spec,
@@ -225,6 +234,8 @@ impl From<StoredVm> for Vm {
                 pid: stored.pid,
                 started: stored.started,
                 guest_ready: stored.guest_ready,
+                has_qemu_ga: stored.has_qemu_ga,
+                guest_addresses: stored.guest_addresses,
                 stop_grace_ms: stored.stop_grace_ms,
                 cloud_init: stored.cloud_init,
                 service: stored.service,
@@ -237,6 +248,7 @@ impl From<StoredVm> for Vm {
                 template: stored.template,
                 file_systems: stored.file_systems,
                 kept_awake_by: stored.kept_awake_by,
+                hostdev_problems: stored.hostdev_problems,
             },
             retries: Retries {
                 failures: stored.failures,
@@ -284,6 +296,8 @@ impl From<Vm> for StoredVm {
             pid: vm.run.pid,
             started: vm.run.started,
             guest_ready: vm.run.guest_ready,
+            has_qemu_ga: vm.run.has_qemu_ga,
+            guest_addresses: vm.run.guest_addresses,
             error: vm.error,
             failures: vm.retries.failures,
             retry_at_ms: vm.retries.due_ms,
@@ -298,6 +312,7 @@ impl From<Vm> for StoredVm {
             service: vm.run.service,
             file_systems: vm.run.file_systems,
             kept_awake_by: vm.run.kept_awake_by,
+            hostdev_problems: vm.run.hostdev_problems,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,
@@ -318,6 +333,7 @@ impl From<Vm> for StoredVm {
             found_as: vm.volume.found_as,
             is_self_contained: vm.volume.is_self_contained,
             last_snapshot_id: vm.volume.last_snapshot_id,
+            replaced_at: vm.volume.replaced_at,
             is_held: vm.retries.is_held,
             failed_starts: vm.retries.failed_starts,
             operations,

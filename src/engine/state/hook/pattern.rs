@@ -29,6 +29,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
     ),
     ("volume", "created set ready attached detached moving disk-moved disk-write disk-found restoring trouble removed"),
     ("storage", "created set trouble trouble-over removed"),
+    ("hostdev", "created set removed"),
     (
         "plan",
         "created set run-started backup-done backup-failed backup-overdue offsite-held verify-done verify-failed removed",
@@ -114,6 +115,7 @@ fn object_word(subject: &Subject) -> &'static str {
         Subject::Volume(_) => "volume",
         Subject::Storage(_) => "storage",
         Subject::Plan(_) => "plan",
+        Subject::Hostdev(_) => "hostdev",
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::archive::emit::switch_history;
 use crate::machine::transaction::Transaction;
 use crate::network::apply::create_pool;
-use crate::rules::{RULES_HISTORY, RULES_MONITORING, RULES_SHARING};
+use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING, RULES_SHARING};
 use crate::{
     ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
 };
@@ -53,6 +53,9 @@ pub(crate) fn bootstrap(
         [ObjectKind::Volume, ObjectKind::Storage, ObjectKind::Plan]
             .into_iter()
             .for_each(|kind| tx.cx.touch_members(kind));
+    }
+    if tx.state.rules() >= RULES_CALLS {
+        tx.cx.touch_members(ObjectKind::Hostdev);
     }
     tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
     tx.state.users.set(tx.cx, admin, Role::Admin, Some(admin_uid))?;

@@ -13,6 +13,7 @@ use crate::family::rights;
 use crate::family::settle::settle_families;
 use crate::hook::apply::{create_hook, delete_hooks_of, hook_verb};
 use crate::hook::table::spool_events;
+use crate::hostdev::apply::{drop_hostdev_user, hostdev_verb, record_inventory};
 use crate::image::apply::{
     image_removed_from_node, import_image, import_report, record_image_copy, register_image, set_image_users,
     set_upload_size,
@@ -240,6 +241,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::Plan { verb: PlanVerb::Due { .. } | PlanVerb::Report { .. }, .. } => tx.require_agent(),
         Command::Storage { .. } => administer("storage"),
         Command::Plan { .. } => administer("backups"),
+        Command::Hostdev { .. } => administer("hostdevs"),
         Command::Routes { .. } => administer("jobs/routes"),
         Command::Queue { .. } => administer("jobs/queues"),
         Command::Adapter { .. } => administer("adapters"),
@@ -257,6 +259,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::Ingress(_)
         | Command::External(ExternalVerb::LogIn(_) | ExternalVerb::EndLogins(_))
         | Command::NodePlatform(_)
+        | Command::HostDevices { .. }
         | Command::NodeAdapters { .. }
         | Command::LeaseRenew { .. }
         | Command::LeaseExpire { .. }
@@ -304,6 +307,8 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::VolumeReport { volume, report } => volume_report(tx, *volume, report),
         Command::Storage { name, verb } => storage_verb(tx, name, verb),
         Command::Plan { name, verb } => plan_verb(tx, name, verb),
+        Command::Hostdev { name, verb } => hostdev_verb(tx, name, verb),
+        Command::HostDevices { node, devices } => record_inventory(tx, *node, devices),
         Command::OperationNew(request) => create_operation(tx, request),
         Command::Operation { operation, verb } => operation_verb(tx, *operation, *verb),
 
@@ -401,6 +406,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
             delete_secrets_of(tx, name)?;
             delete_hooks_of(tx, name);
             disown_workspaces(tx, name);
+            drop_hostdev_user(tx, name);
             unshare_all(tx, name).map(|()| reply)
         }
         Command::CertificateRevoke { name, serial } => users.revoke_certificate(tx.cx, name, serial),

@@ -2,6 +2,7 @@
 
 use crate::family::settle::check_families;
 use crate::hook::invariants::check_hooks;
+use crate::hostdev::invariants::check_hostdevs;
 use crate::image::invariants::check_images;
 use crate::job::invariants::{check_job_indexes, check_jobs};
 use crate::node::invariants::{check_node_indexes, check_nodes};
@@ -45,6 +46,7 @@ impl State {
         check_nodes(self, before)?;
         check_images(self)?;
         check_users(self)?;
+        check_hostdevs(self)?;
         check_jobs(self, known)?;
         if before.seq > 0 && !self.seq.is_multiple_of(INDEX_CHECK_INTERVAL) {
             return Ok(());

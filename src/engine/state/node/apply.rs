@@ -3,6 +3,7 @@
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
 use crate::backup::apply::fail_runs_on_removed_node;
 use crate::clocks::{ClockReport, apply::report_clock};
+use crate::hostdev::apply::drop_devices_of;
 use crate::job::lifecycle::mark_jobs_lost;
 use crate::machine::transaction::Transaction;
 use crate::machine::upgrade::raise_rules;
@@ -226,6 +227,7 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     tx.state.images.remove_node(tx.cx, node.id);
     tx.state.jobs.lose_input_copies_on(node.id);
     tx.state.scheduler.forget_node(node.id);
+    drop_devices_of(tx, node.id);
     tx.state.nodes.remove(tx.cx, node);
     if tx.has_volume_lifecycle() {
         fail_runs_on_removed_node(tx, &node.name);

@@ -2,7 +2,7 @@
 
 use crate::machine::transaction::Transaction;
 use crate::volume::snapshot::Template;
-use crate::{ActualState, DesiredState, Job, Node, NodeId, Scheduler, Vm};
+use crate::{ActualState, DesiredState, Job, Node, NodeId, ObjectKind, Scheduler, Vm};
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
@@ -129,12 +129,24 @@ fn update_template_allocation(tx: &mut Transaction<'_>, old: Option<Template>, n
     }
 }
 
+fn update_hostdev_claims(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
+    if !old.into_iter().chain(new).any(|vm| vm.hostdevs().next().is_some()) {
+        return;
+    }
+    // The files of hostdevs show their VMs, and the nodes bind the devices that VMs want.
+    tx.cx.touch(ObjectKind::Hostdev);
+    if !old.into_iter().flat_map(Vm::hostdev_claims).eq(new.into_iter().flat_map(Vm::hostdev_claims)) {
+        capacity_freed(tx);
+    }
+}
+
 /// Accounts for a VM that was created, changed or removed.
 pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
     if new.is_some_and(Vm::accepts_jobs) && !old.is_some_and(Vm::accepts_jobs) {
         job_capacity_freed(tx);
     }
     update_vm_allocation(tx, old, new);
+    update_hostdev_claims(tx, old, new);
     update_template_allocation(tx, old.and_then(Vm::template), new.and_then(Vm::template));
     if let Some(old) = old {
         let freed = old.usage().minus(new.filter(|new| new.owner == old.owner).map(Vm::usage).unwrap_or_default());

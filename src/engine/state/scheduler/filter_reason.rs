@@ -36,6 +36,12 @@ pub(super) enum FilterReason<'a> {
     Feature(Feature),
     Image(&'a str),
     Label(&'a str),
+    /// The hostdev has no device on the node.
+    NoHostdev(&'a str),
+    HostdevHeld {
+        name: &'a str,
+        by: VmId,
+    },
     Affinity(&'a str),
     AntiAffinity(&'a str),
     /// `node=` names a different node.
@@ -99,6 +105,8 @@ impl FilterReason<'_> {
             }
             FilterReason::Image(image) => format!("{node} does not have the image {image}"),
             FilterReason::Label(label) => format!("{node} has no label {label}"),
+            FilterReason::NoHostdev(name) => format!("{node} has no device for hostdev {name}"),
+            FilterReason::HostdevHeld { name, by } => format!("hostdev {name} on {node} is held by vm {by}"),
             FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),
             FilterReason::AntiAffinity(name) => format!("{node} already hosts a VM of anti-affinity group {name}"),
             FilterReason::OtherNode(wanted) => format!("{node} is not the requested node {wanted}"),

@@ -7,6 +7,7 @@ pub(super) mod backfill;
 pub(super) mod capacity;
 pub(crate) mod compatibility;
 pub(super) mod filter_reason;
+pub(super) mod hostdevs;
 pub(super) mod invariants;
 pub(super) mod job_dispatch;
 pub(super) mod job_placement;

@@ -127,7 +127,7 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
         if can_reserve && unplaced.len() < RESERVATION_CANDIDATES_MAX && lacks_only_capacity(tx.state, &vm) {
             unplaced.push(vm.clone());
         }
-        let is_special = vm.has_volumes() || is_limited_by_features(tx.state, &vm);
+        let is_special = vm.has_volumes() || !vm.spec.hostdevs.is_empty() || is_limited_by_features(tx.state, &vm);
         if vm.is_diskless() && vm.spec.constraints == Default::default() && vm.spec.cpu_model.is_none() && !is_special {
             no_fit = Some(vm);
         }
@@ -290,6 +290,23 @@ fn place_elsewhere(state: &State, vm: &Vm, from: NodeId) -> Result<VmPlacement, 
 }
 
 impl State {
+    /// The running VMs that the node's drain cannot migrate live because of a hostdev. Each has the node on which the
+    /// drain would now start it, or the reason why it stays.
+    pub fn drained_hostdev_vms<'s>(&'s self, node: &Node) -> Vec<(&'s Vm, Result<&'s Node, String>)> {
+        if !self.nodes.is_draining(node.id) {
+            return Vec::new();
+        }
+        let mut vms = Vec::new();
+        for vm in self.vms.on_node(node.id).filter(|vm| vm.may_move() && vm.hostdevs().next().is_some()) {
+            let placed = match obstacle(self, vm) {
+                Some(reason) => Err(reason),
+                None => place_elsewhere(self, vm, node.id).map_err(|refusal| refusal.message),
+            };
+            vms.push((&**vm, placed.and_then(|placed| self.nodes.get(placed.node).ok_or_else(String::new))));
+        }
+        vms
+    }
+
     /// A few of the VMs that the node's drain cannot move now, each with the reason.
     pub fn drain_blockers(&self, node: &Node) -> Vec<(VmId, String)> {
         if !self.nodes.is_draining(node.id) {

@@ -7,6 +7,7 @@
 use super::capacity::free_capacity_given;
 use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
+use super::hostdevs::hostdev_shortage;
 use crate::node::{NO_HYPERVISOR, Unschedulable};
 use crate::rules::{RULES_DISK_IMAGES, RULES_VOLUMES};
 use crate::vm::affinity::AffinityGroup;
@@ -192,6 +193,9 @@ pub(super) fn vm_shortage<'v>(
     if let Some(missing) = vm.images().find(|name| !is_available(name)) {
         return Some(FilterReason::Image(missing));
     }
+    if let Some(shortage) = hostdev_shortage(state, node.id, vm) {
+        return Some(shortage);
+    }
     let (bytes, cpus, disk_bytes) = free_for_vm(state, node, vm, released);
     let Allocation { memory_bytes: requested_bytes, cpus: requested_cpus, .. } = vm.size_at_start();
     let requested_disk =
@@ -337,7 +341,9 @@ impl State {
             }
             (None, None) => {}
         }
-        if vm.actual == ActualState::Running && vm.run.hardware.is_some() && vm.spec.constraints.node.is_none() {
+        if let Some(reason) = vm.hostdev_obstacle() {
+            let _ = writeln!(text, "    no live migration: {reason}");
+        } else if vm.actual == ActualState::Running && vm.run.hardware.is_some() && vm.spec.constraints.node.is_none() {
             let running = vm.as_running();
             for node in self.nodes.iter().filter(|node| vm.node != Some(node.id)) {
                 let line = migration_filter_reason(self, node, &running)

@@ -1,6 +1,7 @@
 //! `users=`: it shares a VM, and restricts a pool or an image.
 
 use super::ANONYMOUS_USER;
+use crate::hostdev::assign::check_hostdevs;
 use crate::image::apply::set_image_users;
 use crate::machine::transaction::Transaction;
 use crate::network::apply::set_pool;
@@ -15,6 +16,7 @@ impl Transaction<'_> {
     pub(crate) fn check_spec_rights(&self, old: Option<&VmSpec>, new: &VmSpec) -> Result<(), Refusal> {
         self.state.users.check_known(&new.users)?;
         crate::ingress::check_hosts(self, old, new)?;
+        check_hostdevs(self, old, new)?;
         let had_image = |name: &&String| {
             old.is_some_and(|old| old.image == **name && !old.is_ejected() || old.cdrom.as_ref() == Some(name))
         };

@@ -158,8 +158,15 @@ pub(crate) fn vm_report(
             }
             change
         }
+        VmReport::GuestAddresses(reported) => {
+            let Some(addresses) = vm.guest_addresses_after(reported) else { return Ok(Reply::Unchanged) };
+            vm.run.guest_addresses = addresses;
+            tx.state.vms.annotate(tx.cx, vm);
+            return Ok(Reply::Done);
+        }
         VmReport::KeptAwake { by } => return Ok(sleep::record_use(tx, vm, by)),
         VmReport::Idle => sleep::fall_asleep(tx, &mut vm),
+        VmReport::HostdevProblems(problems) => vm.hostdev_problems_reported(problems),
         VmReport::Hardware(hardware) => {
             hardware.check()?;
             vm.run.hardware = Some(hardware.clone());

@@ -11,6 +11,7 @@ use crate::attr_table::Heir;
 use crate::backup::owners::record_new_owner;
 use crate::call::deferred::check_nothing_deferred;
 use crate::family::inherit;
+use crate::hostdev::assign::set_hostdevs;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::named_hosts;
@@ -117,6 +118,7 @@ fn redefined_spec(kept: &VmSpec, given: &VmSpec) -> VmSpec {
         hardware: given.hardware.filter(|layout| *layout != kept.hardware.unwrap_or_default()).or(kept.hardware),
         ejected: given.ejected.or(kept.ejected),
         mac: given.mac.or(kept.mac),
+        uuid: given.uuid.clone().or(kept.uuid.clone()),
         // Unlike no value, `none` unmounts the tree in a running guest.
         tree: given.tree.or(kept.tree.and(Some(TreeAccess::None))),
         protect: given.protect.filter(|protect| *protect != kept.is_protected()).or(kept.protect),
@@ -222,6 +224,7 @@ fn prepare_devices(tx: &mut Transaction<'_>, vm: &mut Vm, spec: &VmSpec) -> Resu
     if (spec.iops, spec.bandwidth) != (vm.spec.iops, vm.spec.bandwidth) {
         vm.request_device_settings(tx.cx.seq)?;
     }
+    set_hostdevs(tx.state, vm, &spec.hostdevs)?;
     if spec.nics == vm.spec.nics { Ok(()) } else { set_nics(tx, vm, &spec.nics) }
 }
 

@@ -7,6 +7,7 @@ use super::lifecycle::store_vm;
 use super::service::{attach_mounts, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::family::inherit;
+use crate::hostdev::assign::set_hostdevs;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::named_hosts;
@@ -99,6 +100,7 @@ pub(crate) fn admit_vm(
         vm.store_devices(Mac::for_new(tx.state, &vm));
     }
     set_nics(tx, &mut vm, &spec.nics)?;
+    set_hostdevs(tx.state, &mut vm, &spec.hostdevs)?;
     tx.state.check_user_quota(&vm.owner, vm.usage())?;
     Ok(vm)
 }

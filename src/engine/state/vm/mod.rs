@@ -48,6 +48,7 @@ mod last_boot;
 pub(super) mod lifecycle;
 mod node_failure;
 mod pending;
+mod qemu_ga;
 mod report;
 mod restore;
 mod run;
@@ -355,6 +356,10 @@ impl Vm {
         self.assign_node(node, seq);
         self.generation += 1;
         self.complete_additions();
+        if !is_restart {
+            // Its last process is gone, and its new node may lack the device.
+            self.plugs.retain(|plug| plug.hostdev().is_none() || plug.phase == device::PlugPhase::Present);
+        }
         self.actual = ActualState::Starting;
         self.operations.end(OperationKind::Relocate, Ok(()));
         self.placement_reason = Some(truncate_message(reason, ERROR_BYTES_MAX));

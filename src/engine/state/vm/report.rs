@@ -39,16 +39,21 @@ impl Vm {
                 self.run.unfenced_before = false;
                 self.retries.failed_starts.clear();
                 self.retries.is_failing_over = false;
+                // A client that has woken it must find it ready. Only Blixard's own agent has more to do first.
+                self.run.has_qemu_ga = self.resume.as_ref().is_some_and(|resume| resume.memory.has_qemu_ga);
                 self.run.resumed = self.resume.take().filter(|resume| resume.memory.has_agent);
                 Ok(VmTransition::Changed(EventKind::Running { generation }))
             }
             (VmReport::GuestReady, _) if self.run.started.is_some() && !self.run.guest_ready => {
                 (self.run.guest_ready, self.error) = (true, None);
                 self.run.resumed = None;
+                self.run.forget_qemu_ga();
                 Ok(VmTransition::Changed(EventKind::GuestReady { generation }))
             }
-            (VmReport::GuestReset, _) if self.run.guest_ready => {
+            (VmReport::QemuGaReady, _) => Ok(self.qemu_ga_answered()),
+            (VmReport::GuestReset, _) if self.run.has_any_agent() => {
                 (self.run.guest_ready, self.run.cloud_init) = (false, None);
+                self.run.forget_qemu_ga();
                 Ok(VmTransition::Changed(EventKind::GuestReset { generation }))
             }
             (VmReport::Paused, ActualState::Running) => {
@@ -118,9 +123,11 @@ impl Vm {
                 | VmReport::ExpiryDue
                 | VmReport::Idle
                 | VmReport::KeptAwake { .. }
+                | VmReport::HostdevProblems(_)
                 | VmReport::Wake
                 | VmReport::GrowFailed { .. }
                 | VmReport::FileSystems(_)
+                | VmReport::GuestAddresses(_)
                 | VmReport::Hardware(_)
                 | VmReport::Device { .. }
                 | VmReport::StorageMove { .. }

@@ -2,6 +2,7 @@
 
 use crate::{CloudInit, NodeId, VirtualHardware, VmSpec};
 use blixard_util::clock::HybridTime;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The current or last generation of a VM.
@@ -21,8 +22,12 @@ pub struct Run {
     pub pid: Option<u32>,
     /// When its process started.
     pub started: Option<HybridTime>,
-    /// True if the guest has responded.
+    /// True if Blixard's own guest agent has responded.
     pub guest_ready: bool,
+    /// True if qemu-guest-agent has responded, and Blixard's own agent has not.
+    pub has_qemu_ga: bool,
+    /// The addresses that qemu-guest-agent has reported.
+    pub guest_addresses: Arc<[IpAddr]>,
     pub cloud_init: Option<CloudInit>,
     /// None until the guest of a container's VM has responded.
     pub service: Option<Arc<super::ServiceStatus>>,
@@ -46,6 +51,8 @@ pub struct Run {
     pub file_systems: Arc<[super::file_systems::FileSystem]>,
     /// With `idle=`: the use that its node has reported last.
     pub kept_awake_by: Option<Arc<str>>,
+    /// The USB devices that its guest lacks now.
+    pub hostdev_problems: Vec<crate::hostdev::HostdevProblem>,
 }
 
 impl Run {
@@ -62,7 +69,19 @@ impl Run {
         self.pid = None;
         self.started = None;
         self.guest_ready = false;
+        self.forget_qemu_ga();
         self.resumed = None;
+        self.hostdev_problems.clear();
+    }
+
+    pub(super) fn forget_qemu_ga(&mut self) {
+        self.has_qemu_ga = false;
+        self.guest_addresses = Arc::default();
+    }
+
+    /// True if either guest agent has responded.
+    pub fn has_any_agent(&self) -> bool {
+        self.guest_ready || self.has_qemu_ga
     }
 }
 

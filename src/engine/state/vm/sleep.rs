@@ -92,7 +92,9 @@ impl Vm {
     pub fn sleep_obstacle(&self, state: &State) -> Option<String> {
         self.spec.serving.sleeps_after_ms()?;
         let node = self.node.and_then(|id| state.nodes.get(id));
-        let reason = if self.is_diskless() {
+        let reason = if let Some(reason) = self.hostdev_obstacle() {
+            reason
+        } else if self.is_diskless() {
             "it has no disk to keep its memory with; set disk=".to_owned()
         } else if self.expires_at_ms.is_some()
             && state.volumes.attached_to(self).any(|volume| !volume.expires_with(self))

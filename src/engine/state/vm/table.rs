@@ -46,6 +46,7 @@ pub(super) struct VmCounts {
     by_owner: UsageByOwner,
     by_mac: Counts<Mac>,
     by_host: OrdMap<String, VmId>,
+    by_hostdev: OrdSet<(String, VmId)>,
     with_temporary_snapshot: OrdSet<VmId>,
     migrating: OrdSet<VmId>,
     missing: OrdSet<VmId>,
@@ -79,6 +80,11 @@ impl VmCounts {
             self.by_host.remove(&host);
         }
         self.by_host.extend(new.into_iter().flat_map(Vm::hosts));
+        let hostdevs = |vm: &Vm| Vec::from_iter(vm.hostdevs().map(|name| (name.to_owned(), vm.id)));
+        for key in old.into_iter().flat_map(hostdevs) {
+            self.by_hostdev.remove(&key);
+        }
+        self.by_hostdev.extend(new.into_iter().flat_map(hostdevs));
         let temporary = |vm: &Vm| {
             vm.volume
                 .snapshots
@@ -238,6 +244,12 @@ impl Vms {
 
     pub(crate) fn with_host(&self, host: &str) -> Option<&Arc<Vm>> {
         self.get(*self.counts.by_host.get(host)?)
+    }
+
+    /// The VMs that have a plug for this hostdev, in id order.
+    pub fn wanting(&self, hostdev: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        let keys = (hostdev.to_owned(), VmId(0))..=(hostdev.to_owned(), VmId(u64::MAX));
+        self.counts.by_hostdev.range(keys).filter_map(|(_, id)| self.all.get(id)).map(AsRef::as_ref)
     }
 
     /// True if a VM publishes a port that conflicts with this one.

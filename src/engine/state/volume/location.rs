@@ -107,7 +107,7 @@ impl Vm {
         self.node = Some(node);
     }
 
-    /// A stand-in for placing a stopped VM: it needs no memory or CPUs and ignores affinity.
+    /// A stand-in for placing a stopped VM: it needs no memory or CPUs, claims no hostdev and ignores affinity.
     pub(crate) fn as_disk_only(&self) -> Vm {
         if self.sleeps_reserved() {
             // Its reservation moves with it.
@@ -115,7 +115,8 @@ impl Vm {
         }
         let constraints = Constraints { affinity: None, anti_affinity: None, ..self.spec.constraints.clone() };
         let spec = VmSpec { memory_bytes: 0, cpus: 0, constraints, ..VmSpec::clone(&self.spec) };
-        Vm { spec: Arc::new(spec), ..self.clone() }
+        let plugs = self.plugs.iter().filter(|plug| plug.hostdev().is_none()).cloned().collect();
+        Vm { spec: Arc::new(spec), plugs, ..self.clone() }
     }
 
     /// Moves a stopped VM and its disk off a draining node.

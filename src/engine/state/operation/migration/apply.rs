@@ -96,6 +96,8 @@ pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
         "it has no node before its first start; 'set node=' chooses one".to_owned()
     } else if vm.actual != ActualState::Running {
         format!("it is {}, and only a running or stopped VM can migrate", vm.actual)
+    } else if let Some(reason) = vm.hostdev_obstacle() {
+        format!("{reason}; stop it to move it")
     } else if vm.is_resuming() {
         "it is still resuming; wait until it is ready".to_owned()
     } else if vm.run.hardware.is_none() {

@@ -1,4 +1,4 @@
-//! The devices that can be added and removed while the VM runs: volumes, and NICs after the first.
+//! The devices that can be added and removed while the VM runs: volumes, hostdevs, and NICs after the first.
 //!
 //! ```text
 //!   plug ─▶ adding ──done──▶ present ──unplug──▶ removing ──done──▶ gone
@@ -43,6 +43,7 @@ pub enum PlugPhase {
 pub enum Plugged {
     Volume { id: VolumeId, serial: Arc<str> },
     Nic(VmNic),
+    Hostdev { name: Arc<str> },
 }
 
 /// A change to a running VM that its node makes, and then reports.
@@ -69,11 +70,16 @@ impl Plug {
         if let Plugged::Nic(nic) = &self.device { Some(nic) } else { None }
     }
 
-    /// A volume's serial, or a NIC's name.
+    pub fn hostdev(&self) -> Option<&str> {
+        if let Plugged::Hostdev { name } = &self.device { Some(name) } else { None }
+    }
+
+    /// A volume's serial, or the name of a NIC or a hostdev.
     pub fn name(&self) -> &str {
         match &self.device {
             Plugged::Volume { serial, .. } => serial,
             Plugged::Nic(nic) => &nic.spec.name,
+            Plugged::Hostdev { name } => name,
         }
     }
 
@@ -165,6 +171,7 @@ pub(super) fn drop_plugs(tx: &mut Transaction<'_>, vm: &mut Vm, is_gone: impl Fn
             tx.state.ipam.release(&nic.spec.pool, vm.id.0, tx.cx.now, tx.cx.seq);
             tx.cx.touch(ObjectKind::Pool);
         }
+        vm.run.hostdev_problems.retain(|problem| plug.hostdev() != Some(problem.name.as_str()));
     }
 }
 
@@ -185,6 +192,7 @@ pub(in crate::vm) fn reported(
     if let Some(error) = error {
         vm.operations.last.device_error = Some(truncate_message(error, ERROR_BYTES_MAX));
         Arc::make_mut(&mut vm.spec).nics = vm.staying_nics().map(|nic| nic.spec.clone()).collect();
+        Arc::make_mut(&mut vm.spec).hostdevs = vm.staying_hostdevs().map(str::to_owned).collect();
     }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Devices, error.map_or(Ok(()), Err)))
 }

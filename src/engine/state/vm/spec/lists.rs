@@ -74,6 +74,7 @@ const LISTS: &[List] = &[
     list!("http", serving.http, Kind::Ordered),
     list!("host", serving.hosts, Kind::Ordered),
     list!("cors", serving.cors, Kind::Ordered),
+    list!("hostdev", hostdevs, Kind::Ordered),
 ];
 
 impl SpecChanges {

@@ -2,6 +2,7 @@
 
 mod file;
 mod lists;
+mod os;
 mod service;
 mod serving;
 mod syntax;
@@ -12,6 +13,7 @@ mod tests;
 pub use crate::support::guest_path::FilePlace;
 pub use file::GuestFile;
 pub use lists::ListEdit;
+pub use os::Os;
 pub use service::{Mount, ServiceChanges, ServiceSpec};
 pub use serving::{ServingChanges, ServingSpec};
 
@@ -188,6 +190,13 @@ spec_and_changes! {
         pub tree: Option<TreeAccess> = None => Option<TreeAccess>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub serving: Rare<ServingSpec> = Rare::default() => Rare<ServingChanges>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub os: Option<Os> = None => Option<Os>,
+        /// The UUID that its firmware reports, if a user chose one.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub uuid: Option<String> = None => Option<String>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub hostdevs: Vec<String> = Vec::new() => Option<Vec<String>>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -251,16 +260,8 @@ impl VmSpec {
         self.expire_volumes == Some(true)
     }
 
-    pub fn has_display(&self) -> bool {
-        self.display == Some(Display::Vnc)
-    }
-
     pub fn has_tree(&self) -> bool {
         self.tree > Some(TreeAccess::None)
-    }
-
-    pub fn has_tpm(&self) -> bool {
-        self.tpm == Some(true)
     }
 
     pub fn has_secure_boot(&self) -> bool {
@@ -307,13 +308,14 @@ impl VmSpec {
     fn with_defaults(&self) -> VmSpec {
         VmSpec {
             hardware: self.hardware.or(Some(0)),
-            display: self.display.or(Some(Display::None)),
+            os: self.os.or(Some(Os::Linux)),
+            display: Some(self.display()),
             tpm: Some(self.has_tpm()),
             secure_boot: Some(self.has_secure_boot()),
             ejected: Some(self.is_ejected()),
             boot_order: self.boot_order.or(Some(BootOrder::DiskFirst)),
-            disk_bus: self.disk_bus.or(Some(DiskBus::Virtio)),
-            nic_model: self.nic_model.or(Some(NicModel::Virtio)),
+            disk_bus: Some(self.disk_bus()),
+            nic_model: Some(self.nic_model()),
             ..self.clone()
         }
     }

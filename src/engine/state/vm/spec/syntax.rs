@@ -68,6 +68,41 @@ impl Syntax<Mac> for MacAddress {
     }
 }
 
+/// An SMBIOS UUID. Parsing makes it lower case, as QEMU reports it.
+pub(super) struct Uuid;
+
+impl Syntax<String> for Uuid {
+    fn form(&self) -> Form {
+        Form::new("UUID")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        let uuid = word.text.to_ascii_lowercase();
+        self.check(word.name, &uuid).map(|()| uuid)
+    }
+
+    fn check(&self, name: &str, uuid: &String) -> Result<(), Refusal> {
+        let has_groups = uuid.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+        let digits = uuid.replace('-', "");
+        let reason = if !has_groups || !digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+            "expected one like 1b4e28ba-2fa1-41d2-883f-0016d3cca427"
+        } else if digits.trim_matches('0').is_empty() || digits.trim_matches('f').is_empty() {
+            "in SMBIOS, that value means that there is no UUID"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::invalid(format!("invalid {name}={}: {reason}", shown(uuid))))
+    }
+
+    fn print(&self, uuid: &String, line: &mut Printer<'_>) -> fmt::Result {
+        line.text(uuid)
+    }
+
+    fn json(&self, uuid: &String) -> Value {
+        uuid.as_str().into()
+    }
+}
+
 /// The name of a CPU model. It goes on QEMU's command line, where a comma would add properties.
 pub(super) struct CpuModel;
 

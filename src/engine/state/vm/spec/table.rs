@@ -4,16 +4,17 @@ use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
 use super::serving::{Hosts, IDLE_MS, Origins, Ports};
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, ZeroIsOff,
+    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, Uuid, ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
-    IOPS, MEMORY_BYTES, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
+    IOPS, MEMORY_BYTES, Os, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
 };
 use crate::TreeAccess;
 use crate::attr_table::syntax::Repeated;
 use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Heir, Optional, OrEmpty, Storage, bind, row};
+use crate::hostdev::VM_HOSTDEVS_MAX;
 use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
 use crate::job::spec::secrets::SecretList;
 use crate::job::spec::syntax::Environment;
@@ -432,6 +433,24 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row("cors", settable!(serving.cors, Origins), "origins whose pages may call its names; private ones with a token")
         .since(RULES_CALLS)
         .dropped_by(TRIALS),
+    row(
+        "os",
+        settable!(os, Optional(Keyword(Os::WORDS))),
+        "windows adds Hyper-V features, a clock in local time, and the defaults firmware=uefi tpm=yes display=vnc \
+         disk-bus=sata nic-model=e1000e",
+    )
+    .since(RULES_CALLS)
+    .default_text("linux")
+    .at_next_start(),
+    row("uuid", settable!(uuid, Clearable(Uuid)), "the UUID that its firmware reports, for an imported system")
+        .since(RULES_CALLS)
+        .default_text("a unique one")
+        .at_next_start()
+        .dropped_by(SECOND_VMS),
+    row("hostdev", settable!(hostdevs, NameList(VM_HOSTDEVS_MAX)), "USB or PCI devices of its node; see hostdevs/list")
+        .since(RULES_CALLS)
+        .json_key("hostdevs")
+        .dropped_by(COPIES),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -54,8 +54,8 @@ fn each_heir_gets_its_attributes() {
     let expected = [
         ("CFGRTNC", "pool node arch labels priority allow iops bandwidth nic-bandwidth storage"),
         ("CFGR-NC", "egress"),
-        ("--GR-N-", "ip publish protect mac"),
-        ("--G--N-", "users expires expire-volumes public host"),
+        ("--GR-N-", "ip publish protect mac uuid"),
+        ("--G--N-", "users expires expire-volumes public hostdev host"),
         ("CF-R-N-", "tags"),
         ("CFGRT--", "secret"),
         ("CFGR-N-", "restart ha affinity anti-affinity on-unhealthy snapshot-every nic after tree http idle cors"),
@@ -63,7 +63,7 @@ fn each_heir_gets_its_attributes() {
             "CFGRTN-",
             "image cpus memory disk grace place firmware cdrom ssh-key check check-every check-timeout check-grace \
              check-rise check-fall snapshot-keep cpu-model hardware note display tpm secure-boot ejected boot-order \
-             disk-bus nic-model volume env cmd argv entrypoint user workdir pid1 mount reserve file",
+             disk-bus nic-model volume env cmd argv entrypoint user workdir pid1 mount reserve file os",
         ),
     ];
     let (source, _) = TABLE.with_every_attribute();
@@ -216,6 +216,25 @@ fn pending_changes_list_only_the_virtual_hardware() {
     let (current, next) = (spec("cdrom=a"), spec("cpus=2 priority=1 firmware=uefi"));
     assert_eq!(current.pending_changes(&next, crate::ENTRY_FORMAT).as_deref(), Some("cpus=2 firmware=uefi cdrom="));
     assert_eq!(current.pending_changes(&spec("cdrom=a priority=1"), crate::ENTRY_FORMAT), None);
+}
+
+#[test]
+fn windows_changes_only_the_defaults() {
+    let pending =
+        spec("tpm=no disk-bus=virtio").pending_changes(&spec("os=windows tpm=no disk-bus=virtio"), RULES_CALLS);
+    assert_eq!(pending.as_deref(), Some("display=vnc nic-model=e1000e os=windows"));
+    assert!(spec("os=windows").has_tpm());
+    assert_eq!(spec("os=windows").disk_bus(), DiskBus::Sata);
+}
+
+#[test]
+fn a_uuid_is_checked_stored_in_lower_case_and_cleared() {
+    let imported = spec("uuid=1B4E28BA-2FA1-41D2-883F-0016D3CCA427");
+    assert_eq!(imported.uuid.as_deref(), Some("1b4e28ba-2fa1-41d2-883f-0016d3cca427"));
+    assert_eq!(imported.with_changes(&changes("uuid=''")), VmSpec::default());
+    for bad in ["1b4e28ba", "1b4e28ba-2fa1-41d2-883f-0016d3cca4,x", "00000000-0000-0000-0000-000000000000"] {
+        TABLE.parse(&mut VmSpec::default(), &parse_line(&format!("uuid={bad}")).unwrap()).unwrap_err();
+    }
 }
 
 #[test]

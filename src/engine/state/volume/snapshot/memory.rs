@@ -36,6 +36,9 @@ pub struct SavedMemory {
     /// The VM's spec has been changed since, for its next boot.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub has_older_spec: bool,
+    /// qemu-guest-agent was answering in place of Blixard's own agent.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub has_qemu_ga: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,9 +73,13 @@ impl SavedMemory {
         self.file.as_ref().map_or(self.spec.memory_bytes, |file| file.bytes)
     }
 
-    /// How the hardware of the VM's next start differs. A disk may have grown.
+    /// How the hardware of the VM's next start differs. A disk may have grown, and a fork has its own UUID.
     pub(super) fn hardware_difference(&self, vm: &Vm, rules: u8) -> Option<String> {
-        let saved = VmSpec { disk_bytes: vm.spec.disk_bytes, ha: vm.spec.ha, ..VmSpec::clone(&self.spec) };
+        if let Some(name) = vm.hostdevs().next() {
+            return Some(format!("no hostdev {name}"));
+        }
+        let uuid = vm.spec.uuid.clone();
+        let saved = VmSpec { disk_bytes: vm.spec.disk_bytes, ha: vm.spec.ha, uuid, ..VmSpec::clone(&self.spec) };
         let place = |plug: &Plug| (plug.slot, plug.phase, plug.name().to_owned());
         let has_other_plugs = self.plugs.iter().map(place).ne(vm.plugs.iter().map(place));
         vm.spec.pending_changes(&saved, rules).or_else(|| has_other_plugs.then(|| "other volumes or NICs".to_owned()))
@@ -88,6 +95,7 @@ impl SavedMemory {
 
 /// The verb `snapshot memory=yes`.
 pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
+    check_no_hostdev(vm)?;
     let change = take(tx, vm, name, SnapshotOrigin::User)?;
     add_memory(vm, tx.state.rules(), false).map(|()| change)
 }
@@ -100,8 +108,17 @@ pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm, is_sleep: bool) -> Resu
     if vm.is_suspending() {
         return Ok(VmTransition::Unchanged);
     }
+    check_no_hostdev(vm)?;
     let (_, change) = begin(tx, vm, None, "suspend", SnapshotOrigin::User, true)?;
     add_memory(vm, tx.state.rules(), is_sleep).map(|()| change)
+}
+
+fn check_no_hostdev(vm: &Vm) -> Result<(), Refusal> {
+    let Some(reason) = vm.hostdev_obstacle() else { return Ok(()) };
+    Err(Refusal::busy(format!(
+        "the memory of {} cannot be saved (busy): {reason}; stop it, clone it, or take a snapshot without memory",
+        vm.display_name()
+    )))
 }
 
 /// Extends the snapshot that has just been begun.
@@ -127,6 +144,7 @@ fn add_memory(vm: &mut Vm, rules: u8, is_sleep: bool) -> Result<(), Refusal> {
         file: None,
         is_sleep,
         has_older_spec: false,
+        has_qemu_ga: vm.run.has_qemu_ga,
     };
     if let Some(snapshot) = vm.volume.snapshots.last_mut() {
         snapshot.memory = Some(Arc::new(memory));
