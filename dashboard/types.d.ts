@@ -59,7 +59,7 @@ interface Step {
 }
 
 /** The kinds that have a form. */
-type CreatedKind = "vms" | "jobs" | "images" | "users" | "ipam" | "volumes" | "storage" | "backups";
+type CreatedKind = "vms" | "jobs" | "images" | "users" | "ipam" | "volumes" | "storage" | "backups" | "hostdevs";
 type Kind = CreatedKind | "nodes" | "queues";
 
 /** The part of the tree's /schema that is used. docs/internals/interfaces.md describes it. */

@@ -33,6 +33,7 @@ const STEPS = [
   cluster.uploadImage,
   cluster.createInOwnPoolAndAudit,
   cluster.clearVlan,
+  cluster.nameHostdev,
   vms.createFromCatalogue,
   vms.attachVolumeAndUseTheScreen,
   vms.drivesTakeOnlyIsos,

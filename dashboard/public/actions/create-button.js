@@ -17,6 +17,7 @@ const TITLES = {
   storage: "Add Ceph pool",
   backups: "New plan",
   ipam: "New pool",
+  hostdevs: "New hostdev",
 };
 
 /** @param {{kind: CreatedKind, isSecondary?: boolean, initial?: Fields}} props */

@@ -2,7 +2,7 @@
 
 import { me } from "../live/connection.js";
 
-const ADMIN_KINDS = ["users", "ipam", "storage", "backups"];
+const ADMIN_KINDS = ["users", "ipam", "storage", "backups", "hostdevs"];
 /** What the users of a shared VM may do. */
 const SHARED_VERBS = ["start", "stop", "kill", "restart", "pause", "suspend", "resume", "snapshot"];
 const CREATING_VERBS = ["clone", "fork"];

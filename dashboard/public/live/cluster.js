@@ -86,6 +86,7 @@ function statusList(kind) {
 
 export const storages = statusList("storage");
 export const plans = statusList("backups");
+export const hostdevs = statusList("hostdevs");
 export const vms = numberedList("vms");
 export const jobs = numberedList("jobs");
 export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });

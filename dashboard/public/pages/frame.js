@@ -25,6 +25,7 @@ const SECTIONS = {
   storage: "Storage",
   backups: "Backups",
   ipam: "Pools",
+  hostdevs: "Devices",
   users: "Users",
   operations: "Operations",
   events: "Events",

@@ -17,6 +17,7 @@ const PAGES = {
   volumes: async () => (await import("./volumes.js")).VolumesPage,
   storage: async () => (await import("./lists.js")).StoragePage,
   ipam: async () => (await import("./lists.js")).PoolsPage,
+  hostdevs: async () => (await import("./hostdevs.js")).HostdevsPage,
   backups: async () => (await import("./backups/plans.js")).PlansPage,
   "backups/": async () => (await import("./backups/plans.js")).PlanPage,
   users: async () => (await import("./users.js")).UsersPage,

@@ -13,6 +13,7 @@ const PATHS = {
   backups: "M3 4h18v5H3zM5 9v11h14V9M10 13h4",
   events: "M3 12h4l3-8 4 16 3-8h4",
   ipam: "M9 3h6v5H9zM3 16h6v5H3zM15 16h6v5h-6zM12 8v4M6 16v-4h12v4",
+  hostdevs: "M9 3v5M15 3v5M6 8h12v4a6 6 0 0 1-12 0zM12 18v3",
   users: "M8 8a4 4 0 1 0 8 0 4 4 0 1 0-8 0M4 21a8 6 0 0 1 16 0",
   audit: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3",
   node: "M3 4h18v7H3zM3 13h18v7H3zM7 7.5h.1M7 16.5h.1",

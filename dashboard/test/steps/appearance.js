@@ -37,6 +37,7 @@ const PAGES = [
   ["backups", "Taken"],
   ["backups/nightly", "keep-daily"],
   ["ipam", "Gateway"],
+  ["hostdevs", "zigbee", "New hostdev"],
   ["users", "of 512 MiB"],
   ["operations?filter=kind=backup", "Being backed up"],
   ["audit?filter=ann", "refused"],

@@ -107,6 +107,23 @@ export async function clearVlan(page) {
 }
 
 /** @param {Page} page */
+export async function nameHostdev(page) {
+  await follow(page, "Devices");
+  await press(page, "New hostdev");
+  await fill(page, { name: "zigbee", usb: "10c4:ea60" });
+  await field(page, "node").selectOption(JSON.parse(blixard("cat", "nodes/json"))[0].name);
+  await submit(page, "Create");
+  await see(page, "tr", /zigbee.*usb=10c4:ea60 free.*admins only/);
+  blixard("new", "vms", "name=home", "image=tiny", "memory=64M");
+  await visit(page, "vms/home/hardware");
+  await press(page, "Choose devices");
+  await fill(page, { hostdev: "zigbee" });
+  await submit(page, "Save");
+  await see(page, ".items li", "zigbee");
+  blixard("delete", "home");
+}
+
+/** @param {Page} page */
 export async function runBackupPlan(page) {
   await follow(page, "Storage");
   await see(page, "tr", /local.*dir/);

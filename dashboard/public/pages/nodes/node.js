@@ -11,10 +11,11 @@ import { statTile, usageBar } from "../../ui/gauges.js";
 import { card, fieldList, notice, objectPage, pageHeader, whenLoaded } from "../../ui/layout.js";
 import { h } from "../../vendor/preact.js";
 import { ObjectEvents } from "../events.js";
+import { NodeDevices } from "../hostdevs.js";
 import { VmTable } from "../vms/list.js";
 import { nodeBadges, useCapacity } from "./card.js";
 
-const OMITTED_FIELDS = ["name", "state", "health", "missing", "task", "cpu-models"];
+const OMITTED_FIELDS = ["name", "state", "health", "missing", "problem", "task", "cpu-models"];
 
 /** @param {{id: string}} props */
 export function NodePage({ id: name }) {
@@ -45,6 +46,7 @@ export function NodePage({ id: name }) {
         // Undrain does the same.
         elsewhere: ["uncordon"],
       })),
+    node.problem?.split("\n").map((problem) => notice(problem, "warn")),
     el(".thirds",
       capacity.map(({ label, used, total, allocated, fraction }) =>
         statTile(label, [used, el("small", ` ${total}`)], allocated, usageBar(fraction))),
@@ -53,6 +55,7 @@ export function NodePage({ id: name }) {
       chart("Disk", "bytes", "disk"),
     ),
     vmRows.length > 0 && h(VmTable, { rows: vmRows }),
+    h(NodeDevices, { object }),
     notice(local?.missing, "warn"),
     el(".halves", card("Health", whenLoaded(health, fieldList)), h(ObjectEvents, { object })),
     el("details.card", el("summary", "Full status"), fieldList({ ...node, ...local }, OMITTED_FIELDS)),

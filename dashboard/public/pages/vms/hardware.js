@@ -1,4 +1,4 @@
-// A VM's machine, disks, network cards and drives, each with its actions.
+// A VM's machine, disks, network cards, drives and hostdevs, each with its actions.
 
 import { AddVolumeDialog } from "../../actions/add-volume.js";
 import { mayCreateFor } from "../../actions/offers.js";
@@ -7,7 +7,7 @@ import { useFile } from "../../live/resource.js";
 import { parseFields, parseTable } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
 import { joined, plural, size } from "../../ui/format.js";
-import { button, card, item, itemList, whenLoaded } from "../../ui/layout.js";
+import { button, card, item, itemList, notice, whenLoaded } from "../../ui/layout.js";
 import { openDialog } from "../../ui/overlays.js";
 import { badge } from "../../ui/states.js";
 import { h } from "../../vendor/preact.js";
@@ -19,7 +19,10 @@ export function Hardware({ object, vm }) {
   return whenLoaded(useFile(object, "devices", parseTable), (devices) => {
     /** @param {string} kind */
     const all = (kind) => devices.filter((device) => device.kind === kind);
-    return [machine(vm), disks(vm, all("volume")), cards(vm, all("nic")), drives(vm, all("cdrom"))];
+    return [
+      machine(vm), disks(vm, all("volume")), cards(vm, all("nic")), drives(vm, all("cdrom")),
+      hostdevs(vm, all("hostdev")),
+    ];
   });
 }
 
@@ -81,4 +84,13 @@ function drives(vm, cdroms) {
   // A drive cannot be plugged into a running VM, so the first one comes with the next start.
   const action = cdroms.length > 0 ? "insert" : { verb: "set", label: "Add drive", only: ["cdrom"] };
   return card("CD-ROM drives", itemList(items, "It has no drive."), vmVerbs(vm, [action]));
+}
+
+/** @param {Fields} vm @param {Fields[]} devices */
+function hostdevs(vm, devices) {
+  const items = devices.map((device) =>
+    item("hostdevs", [device.name, phase(device)], "Snapshots and backups do not include it."));
+  return card("USB and PCI devices",
+    [notice(vm["hostdev-problems"], "warn"), itemList(items, "It has no device of its node.")],
+    vmVerbs(vm, [{ verb: "set", label: "Choose devices", only: ["hostdev"] }]));
 }
