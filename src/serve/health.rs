@@ -1,5 +1,6 @@
 //! The settings of the agent's health checks.
 
+use blixard_config::Config;
 use blixard_engine_agent::HealthOptions;
 use blixard_engine_state::HealthState;
 use blixard_ninep::identity::Identity;
@@ -11,7 +12,7 @@ use crate::ingress::Certificates;
 /// If this is set, a simulated node sends TCP and HTTP checks to its VMs' addresses over loopback.
 const LOOPBACK_VARIABLE: &str = "BLIXARD_SIMULATED_GUESTS_ON_LOOPBACK";
 
-pub(super) fn options(identity: Arc<Identity>, names: Arc<Certificates>) -> HealthOptions {
+pub(super) fn options(config: &Config, identity: Arc<Identity>, names: Arc<Certificates>) -> HealthOptions {
     let certificate = move || {
         let (expiry, now_ms) = (identity.expiry(), system_millis().ok()?);
         let has_expired = expiry.certificate_ms.min(expiry.authority_ms) < now_ms;
@@ -22,6 +23,7 @@ pub(super) fn options(identity: Arc<Identity>, names: Arc<Certificates>) -> Heal
     };
     HealthOptions {
         certificate: Arc::new(certificate),
+        ingress: config.ingress.listen.into_iter().chain(config.ingress.redirect).collect(),
         simulated_guests_on_loopback: std::env::var_os(LOOPBACK_VARIABLE).is_some(),
     }
 }

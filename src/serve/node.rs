@@ -170,7 +170,7 @@ impl NodeRuntime<'_> {
         let agent = Agent::start(engine.clone(), hypervisor, host, supervisor.clone(), options).await?;
         peer_service.serve_migrations(&agent);
         let certificates = Arc::new(Certificates::new(engine, &keys, &config.ingress).map_err(ServeError::Failed)?);
-        let health = super::health::options(peer_service.identity.clone(), certificates.clone());
+        let health = super::health::options(config, peer_service.identity.clone(), certificates.clone());
         agent.start_health_checks(supervisor, health).map_err(ServeError::Failed)?;
         agent.start_snapshot_timer(supervisor).map_err(ServeError::Failed)?;
         agent.start_usage_sampler(supervisor).map_err(ServeError::Failed)?;

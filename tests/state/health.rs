@@ -113,6 +113,16 @@ fn a_vm_that_keeps_failing_is_left_alone_until_it_recovers_or_a_user_acts() {
 }
 
 #[test]
+fn a_problem_of_the_network_keeps_its_remedy() {
+    let mut cluster = Cluster::new();
+    let problem = |part| NodeProblem { part, state: Degraded, reason: "x".repeat(600).into() };
+    let problems = vec![problem(NodePart::Gateway), problem(NodePart::Network)];
+    cluster.submit_ok(Principal::Agent, Command::NodeHealth { problems });
+    let length = |part| cluster.state.nodes.get(NODE).unwrap().problem(part).unwrap().reason.len();
+    assert!(length(NodePart::Gateway) <= 240 && length(NodePart::Network) == 600);
+}
+
+#[test]
 fn a_node_has_the_health_of_its_worst_part_while_it_is_up() {
     let mut cluster = Cluster::new();
     let health = |cluster: &Cluster| cluster.state.node_health(cluster.state.nodes.get(NODE).unwrap());

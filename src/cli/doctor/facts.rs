@@ -1,8 +1,8 @@
 //! Observations of the host, without any verdict. An `Err` holds the message of the probe that failed.
 
-use super::firewall::Table;
+use blixard_engine_host::net::checks::Finding;
 use blixard_engine_hypervisor::Capabilities;
-use ipnetwork::IpNetwork;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub(super) struct Facts {
@@ -21,6 +21,9 @@ pub(super) struct Facts {
     pub(super) tiny: Tiny,
     pub(super) fuse: Result<(), String>,
     pub(super) ports: Vec<Port>,
+    /// Each address in `[ingress]`, and whether the node has it or could bind it.
+    pub(super) ingress: Vec<(SocketAddr, std::io::Result<()>)>,
+    pub(super) iommu: Iommu,
     pub(super) clock: Clock,
     pub(super) data_dir: PathBuf,
     pub(super) free_bytes: Result<u64, String>,
@@ -65,6 +68,15 @@ pub(super) struct Port {
     pub(super) bind: std::io::Result<()>,
 }
 
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Iommu {
+    Groups(usize),
+    /// The firmware describes one, but the kernel does not use it.
+    UnusedIntel,
+    UnusedAmd,
+    Absent,
+}
+
 pub(super) struct Clock {
     /// None if the host does not report it.
     pub(super) is_synchronized: Option<bool>,
@@ -78,17 +90,6 @@ pub(super) struct Privileged {
     pub(super) cgroups: Result<Vec<&'static str>, String>,
     pub(super) taps: Result<(), String>,
     pub(super) nftables: Result<(), String>,
-    /// Another program listens on port 53 of every address.
-    pub(super) is_dns_port_taken: bool,
-    pub(super) pools: Vec<Pool>,
-    pub(super) firewall: Result<Vec<Table>, String>,
-}
-
-/// A pool that has a gateway.
-pub(super) struct Pool {
-    pub(super) name: String,
-    /// The gateway's address, with the length of the network's prefix.
-    pub(super) gateway: IpNetwork,
-    pub(super) has_leases: bool,
-    pub(super) clash: Option<String>,
+    /// The results of the checks that the daemon makes too.
+    pub(super) network: Vec<Finding>,
 }

@@ -1,13 +1,13 @@
 //! Observes the host. Nothing here changes it, resolves a name or sends a packet.
 
-use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program, Tiny};
-use super::firewall::{self, Table};
+use super::facts::{Clock, Facts, GuestAgent, Iommu, NodeState, Port, Privileged, Program, Tiny};
 use blixard_client::internal::clock_warning;
 use blixard_client::{Cluster, view};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine_agent::find_guest_agent;
 use blixard_engine_host::command::{PROGRAM_TIMEOUT, run};
+use blixard_engine_host::net::checks::{self, Needs, PoolNeeds};
 use blixard_engine_host::net::probe;
 use blixard_engine_host::sandbox::Sandbox;
 use blixard_engine_host::{CgroupTree, GUEST_UID_BASE};
@@ -70,15 +70,17 @@ pub(super) async fn gather(config: &Config) -> Facts {
         tiny: tiny(&config.images),
         fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
         ports: ports(config, member.as_ref()),
+        ingress: ingress(config).await,
+        iommu: iommu(),
         clock: clock(&status).await,
         data_dir: config.data_dir.clone(),
         free_bytes: free_bytes(&config.data_dir),
-        privileged: if is_root { Some(privileged(client.as_ref()).await) } else { None },
+        privileged: if is_root { Some(privileged(&needs(config, client.as_ref()).await).await) } else { None },
     }
 }
 
 /// Connects to the configured node through its Unix socket.
-async fn connect(config: &Config) -> Option<Cluster> {
+pub(super) async fn connect(config: &Config) -> Option<Cluster> {
     Client::connect(config.listen.iter().find(|dial| matches!(dial, Dial::Unix(_)))?).await.ok().map(Cluster::from)
 }
 
@@ -130,10 +132,56 @@ fn ports(config: &Config, member: Option<&Member>) -> Vec<Port> {
             ports.push(port(host, *number, &[], true));
         }
     }
+    if let Some(address) = config.http.listen.filter(|address| address.port() != 0) {
+        ports.push(Port { number: address.port(), is_configured: true, bind: try_bind(address) });
+    }
     if peer.is_none() && ports.iter().all(|port| port.number != TLS_PORT) {
         ports.push(port(ANY_HOST, TLS_PORT, &[], false));
     }
     ports
+}
+
+fn ingress_addresses(config: &Config) -> impl Iterator<Item = SocketAddr> {
+    config.ingress.listen.into_iter().chain(config.ingress.redirect).filter(|address| address.port() != 0)
+}
+
+/// A node starts without these ports, and its gateway keeps them after it has stopped. So only the process that
+/// listens shows whose they are.
+async fn ingress(config: &Config) -> Vec<(SocketAddr, io::Result<()>)> {
+    let mut ports = Vec::new();
+    for address in ingress_addresses(config) {
+        let bound = try_bind(address);
+        let is_own = bound.is_err() && is_held_by_blixard(address).await;
+        ports.push((address, if is_own { Ok(()) } else { bound }));
+    }
+    ports
+}
+
+async fn is_held_by_blixard(address: SocketAddr) -> bool {
+    let sockets = run("ss", &["-Hltnp", "src", &address.to_string()]).await.unwrap_or_default();
+    // Each process is listed as ("NAME",pid=1,fd=2).
+    for process in String::from_utf8_lossy(&sockets).split("pid=").skip(1) {
+        let pid = process.split(',').next().unwrap_or_default();
+        let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+        if program.file_name().is_some_and(|name| name.to_string_lossy().starts_with("blixard")) {
+            return true;
+        }
+    }
+    false
+}
+
+fn iommu() -> Iommu {
+    let groups = std::fs::read_dir("/sys/kernel/iommu_groups").map_or(0, Iterator::count);
+    let acpi_tables = Path::new("/sys/firmware/acpi/tables");
+    if groups > 0 {
+        Iommu::Groups(groups)
+    } else if acpi_tables.join("DMAR").exists() {
+        Iommu::UnusedIntel
+    } else if acpi_tables.join("IVRS").exists() {
+        Iommu::UnusedAmd
+    } else {
+        Iommu::Absent
+    }
 }
 
 /// Binds without listening. With SO_REUSEADDR, that does not hinder a node that starts at the same moment.
@@ -158,55 +206,45 @@ fn free_bytes(dir: &Path) -> Result<u64, String> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-async fn privileged(client: Option<&Cluster>) -> Privileged {
-    // The local address 0.0.0.0:53, no remote address, and the state LISTEN (proc_net(5)).
-    const DNS_LISTENER: &str = " 00000000:0035 00000000:0000 0A ";
+async fn privileged(needs: &Needs) -> Privileged {
     Privileged {
         cgroups: CgroupTree::inspect(PROBE_NAME).map(|tree| tree.missing_controllers()).map_err(|error| error.0),
         taps: probe::taps().map_err(|error| error.0),
         nftables: probe::nftables(PROBE_NAME).await.map_err(|error| error.0),
-        is_dns_port_taken: std::fs::read_to_string("/proc/net/tcp").is_ok_and(|table| table.contains(DNS_LISTENER)),
-        pools: pools(client).await,
-        firewall: firewall_tables().await,
+        network: checks::run(needs).await,
     }
 }
 
-/// The running node's routed pools, or else the pool of a new cluster.
-async fn pools(client: Option<&Cluster>) -> Vec<Pool> {
-    let listed = match client {
-        Some(client) => client.filter_map("ipam", |pool| routed_pool(&pool)).await.ok(),
+/// Has the running node's pools, or else the pool of a new cluster.
+pub(super) async fn needs(config: &Config, client: Option<&Cluster>) -> Needs {
+    let member = Member::read(&config.data_dir).ok();
+    let pools = match client {
+        Some(client) => client.filter_map("ipam", pool_needs).await.ok(),
         None => None,
     };
-    let mut pools = listed.unwrap_or_else(|| default_pool().into_iter().collect());
-    for pool in &mut pools {
-        pool.clash = probe::network_is_free(pool.gateway).await.err().map(|error| error.0);
+    Needs {
+        may_have_other_pools: pools.is_none() && member.is_some(),
+        pools: pools.unwrap_or_else(|| default_pool().into_iter().collect()),
+        ingress: ingress_addresses(config).collect(),
+        peer_address: member.filter(|member| !member.peers.is_empty()).map(|member| member.address),
     }
-    pools
 }
 
-/// None for a pool that cannot clash: it has no gateway, or the host is meant to be in its network.
-fn routed_pool(pool: &view::Pool) -> Option<Pool> {
-    let gateway = IpNetwork::new(pool.gateway?, pool.network.parse::<IpNetwork>().ok()?.prefix()).ok()?;
-    let routed = Pool { name: pool.name.clone(), gateway, has_leases: pool.used > 0, clash: None };
-    pool.bridge.is_none().then_some(routed)
+fn pool_needs(pool: view::Pool) -> Option<PoolNeeds> {
+    let view::Pool { name, network, gateway, bridge, dhcp, dns, nat, used, .. } = pool;
+    Some(PoolNeeds { name, network: network.parse().ok()?, gateway, bridge, dhcp, dns, nat, has_leases: used > 0 })
 }
 
-fn default_pool() -> Option<Pool> {
+fn default_pool() -> Option<PoolNeeds> {
     let network: IpNetwork = DEFAULT_NETWORK.parse().ok()?;
-    let gateway = IpNetwork::new(network.iter().nth(1)?, network.prefix()).ok()?;
-    Some(Pool { name: DEFAULT_POOL.to_owned(), gateway, has_leases: false, clash: None })
-}
-
-async fn firewall_tables() -> Result<Vec<Table>, String> {
-    let ruleset = run("nft", &["--json", "--terse", "list", "ruleset"]).await.map_err(|error| error.0)?;
-    let mut tables = firewall::parse_nftables(&ruleset)?;
-    for (names, program) in [("ip_tables_names", "iptables-legacy"), ("ip6_tables_names", "ip6tables-legacy")] {
-        // Listing a legacy table that does not exist would create it.
-        let names = std::fs::read_to_string(Path::new("/proc/net").join(names)).unwrap_or_default();
-        if names.lines().any(|name| name == "filter") {
-            let rules = run(program, &["--wait", "--list-rules"]).await.map_err(|error| error.0)?;
-            tables.push(firewall::parse_legacy(program, &String::from_utf8_lossy(&rules)));
-        }
-    }
-    Ok(tables)
+    Some(PoolNeeds {
+        name: DEFAULT_POOL.to_owned(),
+        network,
+        gateway: network.iter().nth(1),
+        bridge: None,
+        dhcp: true,
+        dns: true,
+        nat: true,
+        has_leases: false,
+    })
 }

@@ -1,10 +1,9 @@
 //! Turns the observations of a host into findings. Pure.
 
-use super::facts::{Clock, Facts, GuestAgent, NodeState, Pool, Port, Privileged, Program, Tiny};
-use super::firewall::{Direction, Hook, Packet, Table};
+use super::facts::{Clock, Facts, GuestAgent, Iommu, NodeState, Port, Privileged, Program, Tiny};
 use blixard_engine::storage::blobs;
 use blixard_engine_host::command::package;
-use blixard_engine_host::net::USE_ANOTHER_POOL;
+use blixard_engine_host::net::checks::{self, Check, Finding};
 use blixard_engine_hypervisor::Capabilities;
 use blixard_engine_log::DISK_RESERVE_BYTES;
 use std::io::ErrorKind;
@@ -17,75 +16,12 @@ const TINY_MARKERS: [(&str, &str); 3] = [
     ("container-modules", "Docker, WireGuard, NFS and CIFS in a container's VM"),
 ];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Level {
-    Ok,
-    /// The check could not be made.
-    Skipped,
-    /// A feature is missing or slow.
-    Warning,
-    /// The node would not start, or its VMs would not start or have no network.
-    Failure,
-}
-
-impl Level {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Level::Ok => "ok",
-            Level::Skipped => "skipped",
-            Level::Warning => "warning",
-            Level::Failure => "failure",
-        }
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct Finding {
-    pub(super) check: &'static str,
-    pub(super) level: Level,
-    pub(super) detail: String,
-    /// Present in every warning and failure.
-    pub(super) remedy: Option<String>,
-}
-
-/// A check, by its name.
-#[derive(Clone, Copy)]
-struct Check(&'static str);
-
-impl Check {
-    fn ok(self, detail: impl Into<String>) -> Finding {
-        Finding { check: self.0, level: Level::Ok, detail: detail.into(), remedy: None }
-    }
-
-    fn skipped(self, detail: impl Into<String>) -> Finding {
-        Finding { level: Level::Skipped, ..self.ok(detail) }
-    }
-
-    fn warning(self, detail: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.problem(false, detail, remedy)
-    }
-
-    fn failure(self, detail: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.problem(true, detail, remedy)
-    }
-
-    fn problem(self, is_failure: bool, detail: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        let level = if is_failure { Level::Failure } else { Level::Warning };
-        Finding { check: self.0, level, detail: detail.into(), remedy: Some(remedy.into()) }
-    }
-
-    /// The problems, or one finding that there are none.
-    fn all(self, problems: impl IntoIterator<Item = Finding>, otherwise: &str) -> Vec<Finding> {
-        let problems: Vec<_> = problems.into_iter().collect();
-        if problems.is_empty() { vec![self.ok(otherwise)] } else { problems }
-    }
-}
-
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = config(&facts.path_errors, facts.node);
     findings.extend([
         qemu(&facts.qemu),
         kvm(&facts.qemu, facts.node_accelerator.as_deref()),
+        iommu(facts.iommu),
         firmware(facts.missing_firmware),
     ]);
     findings.extend(programs(&facts.missing_programs));
@@ -93,8 +29,14 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings.extend(facts.shared_storage.iter().flat_map(shared_storage));
     findings.extend([clock(&facts.clock), disk(&facts.data_dir, &facts.free_bytes)]);
     findings.extend(facts.ports.iter().map(|found| port(found, facts.node)));
+    for (address, bound) in &facts.ingress {
+        findings.push(match bound {
+            Ok(()) => Check("ports").ok(format!("{} is available for [ingress]", address.port())),
+            Err(error) => checks::unavailable_ingress(*address, error),
+        });
+    }
     match &facts.privileged {
-        Some(host) => findings.extend(privileged(host, facts.node)),
+        Some(host) => findings.extend(privileged(host)),
         None => {
             let detail = "not running as root: such a node runs no jobs, and its guests have no cgroups and no taps";
             findings.push(Check("privileges").warning(detail, "run the node, and this command, as root"));
@@ -150,6 +92,23 @@ fn kvm(found: &Capabilities, of_node: Option<&str>) -> Finding {
         ),
         _ => Check("kvm").skipped("it needs QEMU"),
     }
+}
+
+/// Most hosts pass no device through, so a missing IOMMU is not a problem.
+fn iommu(found: Iommu) -> Finding {
+    let check = Check("iommu");
+    let (cause, remedy) = match found {
+        Iommu::Groups(count) => return check.ok(format!("PCI devices can be passed through, in {count} groups")),
+        Iommu::UnusedIntel => ("the kernel does not use the IOMMU", "add intel_iommu=on to its command line"),
+        Iommu::UnusedAmd => {
+            ("the kernel does not use the IOMMU", "remove amd_iommu=off and iommu=off from its command line")
+        }
+        Iommu::Absent => (
+            "the firmware offers no IOMMU",
+            "enable VT-d or AMD-Vi in its settings, on Intel also add intel_iommu=on to the kernel's command line,",
+        ),
+    };
+    check.info(format!("{cause}, which only PCI passthrough needs; for that, {remedy} and reboot"))
 }
 
 fn firmware(missing: Option<&str>) -> Finding {
@@ -293,22 +252,9 @@ fn port(Port { number, is_configured, bind }: &Port, node: NodeState) -> Finding
     }
 }
 
-fn privileged(host: &Privileged, node: NodeState) -> Vec<Finding> {
-    let dns = host.is_dns_port_taken.then(|| {
-        Check("ports").warning(
-            "another program listens on port 53 of every address, so guests get no DHCP and DNS",
-            "restrict the program that 'ss -ltnp sport = :53' shows to its own addresses; dnsmasq has bind-interfaces",
-        )
-    });
-    let mut findings: Vec<_> = dns.into_iter().collect();
-    findings.extend([cgroups(&host.cgroups), taps(&host.taps), nftables(&host.nftables)]);
-    findings.extend(subnets(&host.pools, node));
-    match &host.firewall {
-        Ok(tables) => findings.extend(firewall(tables, &host.pools)),
-        Err(error) => {
-            findings.push(Check("firewall").skipped(format!("cannot list the rules: {}", split_remedy(error).0)))
-        }
-    }
+fn privileged(host: &Privileged) -> Vec<Finding> {
+    let mut findings = vec![cgroups(&host.cgroups), taps(&host.taps), nftables(&host.nftables)];
+    findings.extend(host.network.iter().cloned());
     findings
 }
 
@@ -348,55 +294,10 @@ fn nftables(found: &Result<(), String>) -> Finding {
     }
 }
 
-fn subnets(pools: &[Pool], node: NodeState) -> Vec<Finding> {
-    let check = Check("subnets");
-    // A stopped node's cluster may have other pools than the default one.
-    let is_none_usable = node != NodeState::Stopped && pools.iter().all(|pool| pool.clash.is_some());
-    let finding = |pool: &Pool| {
-        let shown = format!("pool {} ({}/{})", pool.name, pool.gateway.network(), pool.gateway.prefix());
-        match &pool.clash {
-            None => check.ok(format!("{shown} is not used by this host")),
-            Some(clash) => check.problem(
-                is_none_usable || pool.has_leases,
-                format!("{shown}: {}", split_remedy(clash).0),
-                format!("{USE_ANOTHER_POOL}: blixard new ipam name=lan network=NETWORK, and pool=lan for new VMs"),
-            ),
-        }
-    };
-    check.all(pools.iter().map(finding), "no pool has a gateway")
-}
-
-fn firewall(tables: &[Table], pools: &[Pool]) -> Vec<Finding> {
-    let check = Check("firewall");
-    let mut problems = Vec::new();
-    for table in tables {
-        for (chain, hook) in table.base_chains() {
-            let drops = |direction, port: fn(&Pool) -> Option<u64>| {
-                pools.iter().any(|pool| table.drops(chain, Packet { direction, pool: pool.gateway, port: port(pool) }))
-            };
-            let dhcp = |pool: &Pool| Some(if pool.gateway.is_ipv4() { 67 } else { 547 });
-            let (is_failure, effect) = match hook {
-                Hook::Input if drops(Direction::FromGuest, |_| Some(53)) || drops(Direction::FromGuest, dhcp) => {
-                    (true, "from guests to this host's DHCP or DNS")
-                }
-                Hook::Forward if drops(Direction::FromGuest, |_| None) => {
-                    (true, "from guests, so they cannot reach other hosts")
-                }
-                Hook::Forward if drops(Direction::ToGuest, |_| None) => {
-                    (false, "to guests, so other hosts cannot reach their published ports")
-                }
-                _ => continue,
-            };
-            let detail = format!("chain {chain} of {table} drops connections {effect}");
-            problems.push(check.problem(is_failure, detail, table.remedy(chain, hook)));
-        }
-    }
-    check.all(problems, "no other firewall drops guests' traffic")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use checks::Level;
 
     #[test]
     fn a_node_that_does_not_use_working_kvm_is_pointed_out() {
@@ -450,17 +351,13 @@ mod tests {
     }
 
     #[test]
-    fn a_clash_fails_only_if_the_pool_is_needed() {
-        let pool = |clashes: bool, has_leases| Pool {
-            name: "a".to_owned(),
-            gateway: "10.1.0.1/16".parse().unwrap(),
-            has_leases,
-            clash: clashes.then(String::new),
-        };
-        let level = |pools: &[Pool], node| subnets(pools, node)[0].level;
-        assert_eq!(level(&[pool(true, false)], NodeState::NoCluster), Level::Failure);
-        assert_eq!(level(&[pool(true, false)], NodeState::Stopped), Level::Warning);
-        assert_eq!(level(&[pool(true, false), pool(false, true)], NodeState::Running), Level::Warning);
-        assert_eq!(level(&[pool(true, true), pool(false, true)], NodeState::Running), Level::Failure);
+    fn a_missing_iommu_is_explained_and_is_no_problem() {
+        assert_eq!(iommu(Iommu::Groups(12)).level, Level::Ok);
+        for (found, advice) in
+            [(Iommu::UnusedIntel, "intel_iommu=on"), (Iommu::UnusedAmd, "amd_iommu=off"), (Iommu::Absent, "VT-d")]
+        {
+            let finding = iommu(found);
+            assert!(finding.level == Level::Info && finding.detail.contains(advice), "{finding:?}");
+        }
     }
 }

@@ -3,20 +3,23 @@
 //! - `gather`: observes the host with the daemon's own probes; it changes nothing and sends no packet
 //! - `facts`: the observations
 //! - `judge`: turns them into findings, as a pure function
-//! - `firewall`: evaluates other programs' rulesets for a guest's packet
+//! - `fix`: runs the findings' scripts
+//!
+//! The checks of the network are those that a running node repeats: see [`checks`].
 
 mod facts;
-mod firewall;
+mod fix;
 mod gather;
 mod judge;
 
-use blixard_command::output::{print, print_array};
+use blixard_command::output::{print, print_array, warn};
 use blixard_config::{Config, ConfigFlags};
+use blixard_engine_host::net::checks::{self, Finding, Level};
 use clap::Args;
-use judge::{Finding, Level};
 use std::path::PathBuf;
+use tokio::runtime::Runtime;
 
-/// The arguments of `blixard doctor`. All but `--json` mean the same as for `blixard serve`.
+/// The arguments of `blixard doctor`. Those with a value mean the same as for `blixard serve`.
 #[derive(Debug, Args)]
 pub(super) struct DoctorArgs {
     /// The configuration file; default: /etc/blixard.toml if it exists
@@ -34,38 +37,81 @@ pub(super) struct DoctorArgs {
     /// The image directory; default: /var/lib/blixard/images
     #[arg(long, value_name = "DIR")]
     images: Option<String>,
-    /// Print a JSON array with the fields `check`, `level`, `detail` and `remedy`
+    /// Print a JSON array with the fields `check`, `level`, `detail`, `remedy` and `fix`
     #[arg(long)]
     json: bool,
+    /// Show the commands that make Docker, iptables, ufw and firewalld pass the node's traffic, ask, and run them
+    #[arg(long, conflicts_with = "json")]
+    fix: bool,
+    /// Do not ask; without this and without a terminal, --fix changes nothing
+    #[arg(long, short, requires = "fix")]
+    yes: bool,
 }
 
 /// Prints the findings. Fails if any of them is a failure.
-pub(super) fn run(DoctorArgs { config, data, mount, listen, images, json }: DoctorArgs) -> Result<(), String> {
+pub(super) fn run(
+    DoctorArgs { config, data, mount, listen, images, json, fix, yes }: DoctorArgs,
+) -> Result<(), String> {
     let flags = ConfigFlags { config, data, mount, listen, images, ..ConfigFlags::default() };
-    let findings = match Config::load(&flags, std::env::vars_os()) {
-        Ok(config) => {
-            let runtime =
-                tokio::runtime::Runtime::new().map_err(|error| format!("cannot start the runtime: {error}"))?;
-            judge::judge(&runtime.block_on(gather::gather(&config)))
+    let config = match Config::load(&flags, std::env::vars_os()) {
+        Ok(config) => config,
+        Err(errors) => {
+            let findings = Vec::from_iter(errors.iter().map(|error| judge::invalid_config(&error.to_string())));
+            show(&findings, json)?;
+            return verdict(&findings);
         }
-        Err(errors) => errors.iter().map(|error| judge::invalid_config(&error.to_string())).collect(),
     };
-    let printed = if json {
+    let runtime = Runtime::new().map_err(|error| format!("cannot start the runtime: {error}"))?;
+    let mut findings = judge::judge(&runtime.block_on(gather::gather(&config)));
+    show(&findings, json)?;
+    if fix && runtime.block_on(fix::apply(&findings, yes)).map_err(|error| error.to_string())? {
+        let mut firewalls = runtime.block_on(check_firewalls(&config));
+        for finding in firewalls.iter_mut().filter(|finding| finding.fix.is_some()) {
+            finding.remedy = Some("one of its own rules comes before the new ones; remove or narrow it".to_owned());
+        }
+        show(&firewalls, json)?;
+        findings.retain(|finding| finding.check != "firewall");
+        findings.extend(firewalls);
+    }
+    verdict(&findings)
+}
+
+/// For a host that has just joined. Its node would wait for the leader without end if the leader cannot reach it.
+pub(super) fn warn_of_firewalls(config: &Config) {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let Ok(runtime) = Runtime::new() else { return };
+    if let Some(problems) = checks::summary(&runtime.block_on(check_firewalls(config))) {
+        warn(problems);
+    }
+}
+
+async fn check_firewalls(config: &Config) -> Vec<Finding> {
+    let needs = gather::needs(config, gather::connect(config).await.as_ref()).await;
+    checks::run(&needs).await.into_iter().filter(|finding| finding.check == "firewall").collect()
+}
+
+fn show(findings: &[Finding], as_array: bool) -> Result<(), String> {
+    let printed = if as_array {
         print_array(&findings.iter().map(as_json).collect::<Vec<_>>())
     } else {
         print(findings.iter().map(as_text).collect::<String>().as_bytes())
     };
-    printed.map_err(|failure| failure.to_string())?;
+    printed.map_err(|failure| failure.to_string())
+}
+
+fn verdict(findings: &[Finding]) -> Result<(), String> {
     let mut failed: Vec<_> = findings.iter().filter(|f| f.level == Level::Failure).map(|f| f.check).collect();
     failed.dedup();
     if failed.is_empty() { Ok(()) } else { Err(format!("failed checks: {}", failed.join(", "))) }
 }
 
-fn as_json(Finding { check, level, detail, remedy }: &Finding) -> serde_json::Value {
-    serde_json::json!({ "check": check, "level": level.name(), "detail": detail, "remedy": remedy })
+fn as_json(Finding { check, level, detail, remedy, fix }: &Finding) -> serde_json::Value {
+    serde_json::json!({ "check": check, "level": level.name(), "detail": detail, "remedy": remedy, "fix": fix })
 }
 
-fn as_text(Finding { check, level, detail, remedy }: &Finding) -> String {
+fn as_text(Finding { check, level, detail, remedy, .. }: &Finding) -> String {
     let remedy = remedy.as_ref().map(|remedy| format!("{:22}remedy: {remedy}\n", "")).unwrap_or_default();
     format!("{:9}{check:13}{}\n{remedy}", level.name(), detail.replace('\n', " "))
 }

@@ -59,6 +59,7 @@ pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure
         return Err(roll_back(&vm, failure).await);
     }
     print(format!("{id}\n").as_bytes())?;
+    warn_of_host(client, &vm).await;
     if launch.no_wait {
         return Ok(());
     }
@@ -69,6 +70,16 @@ pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure
         let _ = writeln!(io::stderr(), "{} is ready at {place}", launch.name);
     }
     Ok(())
+}
+
+/// A guest becomes ready even if its host cuts it off, so nothing else would tell the user.
+async fn warn_of_host(client: &Cluster, vm: &Vm) {
+    let Ok(view::Vm { node: Some(name), .. }) = vm.view().await else { return };
+    // A confined user may not read a node's files.
+    let node: view::Node = client.view(&format!("nodes/{name}")).await.unwrap_or_default();
+    for problem in node.problems.iter().filter(|problem| matches!(problem.part.as_str(), "network" | "gateway")) {
+        warn(format!("node {name}: {}", problem.reason));
+    }
 }
 
 /// Most installers use no serial console.

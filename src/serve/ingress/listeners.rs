@@ -1,6 +1,7 @@
 //! The ports of `[ingress]`. A listener of the last gateway is used again, with the clients that wait in its backlog.
 
 use blixard_engine_agent::Agent;
+use blixard_engine_host::net::checks;
 use blixard_util::backoff::Backoff;
 use rustix::net::sockopt::{socket_acceptconn, socket_protocol};
 use rustix::net::{getsockname, ipproto};
@@ -67,10 +68,6 @@ pub(super) async fn retry(addresses: &[SocketAddr], listeners: &watch::Sender<Ve
 }
 
 fn explain(address: SocketAddr, error: &io::Error) -> String {
-    let remedy = match error.kind() {
-        io::ErrorKind::AddrInUse => format!("stop the program that 'ss -ltnp sport {}' shows", address.port()),
-        io::ErrorKind::PermissionDenied => "run the node as root".to_owned(),
-        _ => "give this host the address".to_owned(),
-    };
-    format!("cannot listen on {address} for [ingress]: {error}; {remedy}, or change the setting; the node retries")
+    let finding = checks::unavailable_ingress(address, error);
+    format!("{}; {}; the node retries", finding.detail, finding.remedy.unwrap_or_default())
 }

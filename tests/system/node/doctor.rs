@@ -2,6 +2,7 @@
 
 use super::fixture::Node;
 use crate::support::skip;
+use crate::support::wait::wait_for;
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::Path;
@@ -89,6 +90,10 @@ fn taken_ports_and_a_clashing_route_are_found() {
     expect(&found, "ports", "warning", "port 53");
     assert!(expect(&found, "subnets", "failure", "by a route over 'lan'").contains("another pool"));
 
+    let ingress = |address: &str| findings(doctor(dir.path()).env("BLIXARD_INGRESS_LISTEN", address));
+    assert!(expect(&ingress("0.0.0.0:564"), "ports", "warning", "0.0.0.0:564 for [ingress]").contains("ss -ltnp"));
+    expect(&ingress("0.0.0.0:443"), "ports", "ok", "443 is available for [ingress]");
+
     super::fixture::init_cluster(&dir.path().join("data"), &["--advertise", "127.0.0.1"]);
     expect(&findings(&mut doctor(dir.path())), "ports", "failure", "5640 is in use by another");
 }
@@ -106,13 +111,70 @@ fn the_remedy_for_a_firewall_works() {
     for (rules, level) in [
         (forward("policy drop"), "failure"),
         (format!("{zone}\n{}", forward("counter jump zone")), "failure"),
-        (forward("policy drop; ip saddr 10.0.0.0/8 ct state new accept"), "warning"),
+        (forward("policy drop; ct state established accept; ip saddr 10.42.0.0/16 accept"), "warning"),
+        (forward("policy drop; ct state vmap { established : accept, invalid : drop }"), "failure"),
         (forward("policy drop; udp dport 53 accept").replace("forward", "input"), "failure"),
     ] {
         load(&rules);
         sh(&expect(&findings(&mut doctor(dir.path())), "firewall", level, "chain routed of table inet host"));
         expect(&findings(&mut doctor(dir.path())), "firewall", "ok", "");
     }
+}
+
+#[test]
+fn a_closed_ingress_port_is_found() {
+    if skip::unless_root() {
+        return;
+    }
+    enter_namespace();
+    let dir = tempfile::tempdir().unwrap();
+    let found = || findings(doctor(dir.path()).env("BLIXARD_INGRESS_LISTEN", "0.0.0.0:443"));
+    sh("nft 'add table inet host; add chain inet host input { type filter hook input priority 0; policy drop; }
+        add rule inet host input iifname \"bx*\" accept; add rule inet host input tcp dport { 22, 80-90 } accept'");
+    sh(&expect(&found(), "firewall", "warning", "blocks port 443/tcp for [ingress]"));
+    expect(&found(), "firewall", "ok", "");
+}
+
+/// The emulated server runs the fixes, because they write to /etc.
+#[test]
+fn a_fix_is_shown_and_needs_consent() {
+    if skip::unless_root() {
+        return;
+    }
+    enter_namespace();
+    let dir = tempfile::tempdir().unwrap();
+    sh("nft 'add table inet firewalld
+        add chain inet firewalld forward { type filter hook forward priority 0; policy drop; }'");
+    let output = doctor(dir.path()).arg("--fix").output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert_eq!(output.status.code(), Some(1));
+    assert!(stdout.contains("firewalld blocks guests' connections") && stdout.contains("--reload\n"), "{stdout}");
+    assert!(stderr.contains("nothing was changed") && stderr.contains("--yes"), "{stderr}");
+}
+
+#[test]
+fn a_running_node_reports_a_firewall_that_appears_and_still_takes_vms() {
+    if skip::unless_root() {
+        return;
+    }
+    enter_namespace();
+    let node = Node::qemu();
+    let name = node.value("status", "node").unwrap();
+    let network = || node.value(&format!("nodes/{name}/health"), "network").unwrap();
+    assert_eq!(network(), "healthy");
+    sh("nft 'add table ip host; add chain ip host routed { type filter hook forward priority 0; policy drop; }'");
+    let cause = "chain routed of table ip host blocks guests' connections to other hosts";
+    wait_for("the problem", || network().starts_with(&format!("degraded {cause}")));
+    assert!(node.read(&format!("nodes/{name}/status")).contains(&format!("\nproblem network: {cause}")));
+
+    let launch = ["--at", &node.dial(), "launch", "tiny", "web", "memory=128M", "--no-wait"];
+    let output = Command::new(BLIXARD).args(launch).output().unwrap();
+    let warning = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success() && warning.contains(&format!("warning: node {name}: {cause}")), "{warning}");
+    node.write("vms/web/ctl", "kill\n").unwrap();
+
+    sh(warning.split_once("ports; ").unwrap().1);
+    wait_for("the recovery", || network() == "healthy");
 }
 
 #[test]

@@ -5,19 +5,24 @@
 //! - `monitor`: the loop of one VM: probe, report, restart
 //! - `vms`: runs a monitor for each VM that has checks
 //! - `node`: disk, memory, clock, hypervisor and certificate
+//! - `network`: other firewalls and programs on the host
 
 mod clock;
 mod machine;
 mod monitor;
+mod network;
 mod node;
 pub(crate) mod probe;
 mod vms;
 
 use super::Agent;
+use blixard_engine_host::ServiceMode;
 use blixard_engine_state::HealthState;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use monitor::Monitors;
+use network::NetworkChecks;
 use node::NodeParts;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +31,8 @@ use tokio_util::sync::CancellationToken;
 pub struct HealthOptions {
     /// The problem of this node's certificate, if it has one.
     pub certificate: Arc<dyn Fn() -> Option<(HealthState, String)> + Send + Sync>,
+    /// The addresses in `[ingress]`.
+    pub ingress: Vec<SocketAddr>,
     /// The operator has routed the addresses of simulated VMs to loopback, where a program stands in for the guests.
     pub simulated_guests_on_loopback: bool,
 }
@@ -41,12 +48,21 @@ impl Agent {
             shared.host.services.clone(),
             options.simulated_guests_on_loopback,
         ));
+        let network = Arc::new(NetworkChecks::new(shared.engine.clone(), shared.options.node, options.ingress.clone()));
+        if matches!(shared.host.services, ServiceMode::Bridged(_)) {
+            let network = network.clone();
+            supervise(supervisor, "network-health", move || network.clone().run())?;
+        } else {
+            // Only root can read the rules, and only bridged guests depend on them.
+            network.problems.send_replace(None);
+        }
         let parts = Arc::new(NodeParts {
             engine: shared.engine.clone(),
             node: shared.options.node,
             data_dir: shared.options.data_dir.clone(),
             volumes: shared.volumes.clone(),
             gateway: shared.gateway.clone(),
+            network,
             clock_offset: shared.meters.clock_offset.clone(),
             can_run_guests: shared.capabilities().can_run_guests(),
             has_guest_uids: shared.host.guest_uid_base.is_some(),

@@ -1,5 +1,6 @@
 //! The health of this node: judges each of its parts, such as the disk and the clock, and reports changes.
 
+use super::network::NetworkChecks;
 use super::{HealthOptions, clock};
 use crate::gateway::Gateway;
 use crate::lease::clock_offset::ClockOffset;
@@ -35,6 +36,7 @@ pub(super) struct NodeParts {
     pub(super) data_dir: PathBuf,
     pub(super) volumes: Arc<Volumes>,
     pub(super) gateway: Arc<Gateway>,
+    pub(super) network: Arc<NetworkChecks>,
     pub(super) clock_offset: watch::Receiver<Option<ClockOffset>>,
     pub(super) can_run_guests: bool,
     pub(super) has_guest_uids: bool,
@@ -43,6 +45,7 @@ pub(super) struct NodeParts {
 pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result<(), String> {
     let mut better_scans: u32 = 0;
     let mut is_first_scan = true;
+    let mut network = parts.network.problems.subscribe();
     loop {
         clock::report_changes(&parts.engine, parts.node).await;
         let (scanned, options) = (parts.clone(), options.clone());
@@ -54,8 +57,8 @@ pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result
             better_scans = if has_worse(reported, &problems) { better_scans.saturating_add(1) } else { 0 };
             // The problems of the daemon's previous run are replaced at once.
             let is_outdated = std::mem::take(&mut is_first_scan) && problems != reported;
-            state.rules() >= RULES_MONITORING
-                && (is_outdated || has_worse(&problems, reported) || better_scans >= RECOVERY_SCANS)
+            let has_changed = has_worse(&problems, reported) || has_other_network_problem(&problems, reported);
+            state.rules() >= RULES_MONITORING && (is_outdated || has_changed || better_scans >= RECOVERY_SCANS)
         };
         if is_due {
             better_scans = 0;
@@ -63,8 +66,14 @@ pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result
                 blixard_util::warn!(%refusal, "cannot report this node's health");
             }
         }
-        tokio::time::sleep(SCAN_INTERVAL).await;
+        let _timed_out = tokio::time::timeout(SCAN_INTERVAL, network.changed()).await;
     }
+}
+
+/// This part has no value that hovers near a limit, and `launch` prints its reason, so every change counts at once.
+fn has_other_network_problem(problems: &[NodeProblem], reported: &[NodeProblem]) -> bool {
+    let is_network = |problem: &&NodeProblem| problem.part == NodePart::Network;
+    problems.iter().find(is_network).map(NodeProblem::bounded) != reported.iter().find(is_network).cloned()
 }
 
 /// True if any part is worse in `problems` than in `others`.
@@ -90,6 +99,7 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
             NodePart::Certificate => (options.certificate)(),
             NodePart::History => scan_archive(parts),
             NodePart::Gateway => scan_gateway(parts),
+            NodePart::Network => scan_network(parts),
         }?;
         Some(NodeProblem { part: *part, state, reason: reason.into() })
     };
@@ -101,6 +111,14 @@ fn scan_gateway(parts: &NodeParts) -> Finding {
         return None;
     }
     Some((HealthState::Degraded, parts.gateway.warning()?))
+}
+
+/// The node still takes VMs, because many need no network, and its administrator may mend it at any moment.
+fn scan_network(parts: &NodeParts) -> Finding {
+    if parts.engine.state().rules() < RULES_CALLS {
+        return None;
+    }
+    Some((HealthState::Degraded, parts.network.problems.borrow().clone()?))
 }
 
 fn scan_disk(parts: &NodeParts) -> Finding {

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
-/// Above Linux's ephemeral ports. The manual and `blixard doctor` name the range and the marks.
+/// Above Linux's ephemeral ports.
 const FIRST_PORT: u16 = 61_000;
 const PORTS: u16 = 4_096;
 /// Its low bits are the index of the port. It avoids the bits of kube-proxy and Tailscale.
@@ -20,6 +20,8 @@ const FIRST_MARK: u32 = 0x4200_0000;
 /// Follows `meta mark` or `ct mark` in a rule, and matches all those marks.
 pub(super) const IS_GATEWAY_MARK: &str = "& 0xfffff000 == 0x42000000";
 pub(super) const IS_NO_GATEWAY_MARK: &str = "& 0xfffff000 != 0x42000000";
+/// The same marks for iptables. They are in the files that `blixard doctor --fix` has written, and must not change.
+pub(super) const GATEWAY_MARKS: &str = "0x42000000/0xfffff000";
 /// Match the kernel's answers to a query and to a SYN while no daemon has the sockets. They are dropped, so that the
 /// guest repeats its packet and does not fail.
 pub(super) const REFUSALS: [&str; 2] = ["ct state related", "tcp flags & rst == rst tcp sequence 0"];

@@ -1,7 +1,7 @@
 //! Loads the node's nftables tables with `nft`, and notices when another program changes them.
 
 use super::names::Names;
-use super::netlink::{Message, Subscription, attribute};
+use super::netlink::{Message, NFGENMSG_BYTES, Subscription, attribute};
 use crate::HostError;
 use crate::command::run;
 use crate::files::is_out_of_descriptors;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The last script given to `nft`, in the data directory. While it exists, the tables may exist.
 const SCRIPT: &str = "ruleset.nft";
 /// The multicast group of ruleset changes (linux/netfilter/nfnetlink.h).
-const NFNLGRP_NFTABLES: u32 = 7;
+pub(super) const NFNLGRP_NFTABLES: u32 = 7;
 /// The attribute with the table's name, in notifications about any kind of object.
 const NFTA_TABLE: u16 = 1;
 
@@ -137,9 +137,7 @@ impl Firewall {
     fn drain(&self) -> (BTreeSet<u32>, bool) {
         let mut senders = BTreeSet::new();
         let visit = |message: Message<'_>| {
-            // The attributes follow a `struct nfgenmsg` of four bytes.
-            let table = message.payload.get(4..).and_then(|attributes| attribute(attributes, NFTA_TABLE));
-            let name = table.and_then(|name| name.strip_suffix(b"\0"));
+            let name = table_of(&message);
             if [&self.table, &self.port_filter_table].iter().any(|own| name == Some(own.as_bytes())) {
                 senders.insert(message.sender);
             }
@@ -147,4 +145,9 @@ impl Firewall {
         let complete = self.changes.as_ref().is_none_or(|changes| changes.drain(visit));
         (senders, complete)
     }
+}
+
+/// The name of the table that a notification is about.
+pub(super) fn table_of<'m>(message: &Message<'m>) -> Option<&'m [u8]> {
+    attribute(message.payload.get(NFGENMSG_BYTES..)?, NFTA_TABLE)?.strip_suffix(b"\0")
 }

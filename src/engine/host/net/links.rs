@@ -223,7 +223,7 @@ pub(super) fn resolve_neighbour(name: &str, address: IpAddr) -> Result<(), HostE
 }
 
 /// The host's addresses, each with the index of its interface.
-pub(super) fn addresses() -> Result<Vec<(u32, IpNetwork)>, HostError> {
+pub(crate) fn addresses() -> Result<Vec<(u32, IpNetwork)>, HostError> {
     let messages: io::Result<Vec<_>> = request(|handle| handle.address().get().execute().try_collect());
     Ok(messages.map_err(failed("list the host's addresses"))?.iter().filter_map(parse_address).collect())
 }

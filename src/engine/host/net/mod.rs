@@ -9,9 +9,11 @@
 //! - `entrance`: a guest's sockets in the gateway; `diversion` leads a VM there, and `job_network` a job
 //! - `sysctl`: forwarding; `ports`, `conntrack`: published ports; `dnsmasq`: DHCP and DNS
 //! - `probe`: checks of the host that change nothing; `inventory`: its devices and nftables entries
+//! - `checks`: what other firewalls and programs on the host do to this network
 //! - `netlink`: raw netlink, for notifications and conntrack
 
 mod bridges;
+pub mod checks;
 mod conntrack;
 mod diversion;
 mod dnsmasq;
@@ -22,10 +24,10 @@ mod host_bridge;
 pub mod inventory;
 mod isolation;
 mod job_network;
-mod links;
+pub(crate) mod links;
 mod migrated;
 mod names;
-mod netlink;
+pub(crate) mod netlink;
 mod nft_syntax;
 mod overlay;
 mod port_filter;

@@ -79,11 +79,11 @@ pub(super) fn request(socket: &OwnedFd, kind: u16, flags: u16, payload: &[u8]) -
 
 /// A subscription to multicast groups.
 #[derive(Debug)]
-pub(super) struct Subscription(AsyncFd<OwnedFd>);
+pub(crate) struct Subscription(AsyncFd<OwnedFd>);
 
 impl Subscription {
     /// Subscribes to groups with numbers from 1 to 32.
-    pub(super) fn open(protocol: Option<Protocol>, groups: &[u32]) -> io::Result<Subscription> {
+    pub(crate) fn open(protocol: Option<Protocol>, groups: &[u32]) -> io::Result<Subscription> {
         let socket = socket(protocol)?;
         // A container may refuse this. The default size only overflows sooner.
         let _ = set_socket_recv_buffer_size_force(&socket, QUEUE_BYTES);
@@ -93,12 +93,12 @@ impl Subscription {
         Ok(Subscription(socket))
     }
 
-    pub(super) fn socket(&self) -> &OwnedFd {
+    pub(crate) fn socket(&self) -> &OwnedFd {
         self.0.get_ref()
     }
 
     /// Waits for notifications. The caller must then drain them.
-    pub(super) async fn readable(&self) {
+    pub(crate) async fn readable(&self) {
         match self.0.readable().await {
             Ok(mut ready) => ready.clear_ready(),
             // The runtime is shutting down.

@@ -9,6 +9,9 @@ use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The reason of the part `network` lists several problems, each with its remedy.
+const NETWORK_REASON_BYTES_MAX: usize = 1_000;
+
 words!(
     /// A part of a node that has a health of its own.
     NodePart: "part" {
@@ -19,6 +22,7 @@ words!(
         Certificate = "certificate",
         History = "history",
         Gateway = "gateway",
+        Network = "network",
     }
 );
 
@@ -35,9 +39,22 @@ impl NodeProblem {
     pub fn since(&self) -> u8 {
         match self.part {
             NodePart::History => RULES_HISTORY,
-            NodePart::Gateway => RULES_CALLS,
+            NodePart::Gateway | NodePart::Network => RULES_CALLS,
             _ => RULES_MONITORING,
         }
+    }
+
+    /// As the state keeps it.
+    pub fn bounded(&self) -> NodeProblem {
+        let bytes_max = if self.part == NodePart::Network { NETWORK_REASON_BYTES_MAX } else { EVENT_MESSAGE_BYTES_MAX };
+        NodeProblem { reason: truncate_message(&self.reason, bytes_max), ..*self }
+    }
+}
+
+impl Node {
+    /// None if the part was healthy at the node's last report.
+    pub fn problem(&self, part: NodePart) -> Option<&NodeProblem> {
+        self.problems.iter().find(|problem| problem.part == part)
     }
 }
 
@@ -59,11 +76,7 @@ pub(crate) fn report_node_health(tx: &mut Transaction<'_>, problems: &[NodeProbl
     {
         return Err(Refusal::invalid("invalid report: it must list each degraded or unhealthy part once, in order"));
     }
-    let bounded = |problem: &NodeProblem| NodeProblem {
-        reason: truncate_message(&problem.reason, EVENT_MESSAGE_BYTES_MAX),
-        ..*problem
-    };
-    let (id, problems): (_, Vec<NodeProblem>) = (tx.cx.node, problems.iter().map(bounded).collect());
+    let (id, problems): (_, Vec<NodeProblem>) = (tx.cx.node, problems.iter().map(NodeProblem::bounded).collect());
     if tx.state.nodes.existing(id)?.problems == problems {
         return Ok(Reply::Unchanged);
     }
