@@ -38,7 +38,7 @@ pub(super) enum Command {
         #[arg(long, value_name = "HOST[!PORT]")]
         advertise: Option<String>,
     },
-    /// Bootstrap a cluster, or invite a node to one
+    /// Create or join a cluster, or invite a node to one
     #[command(subcommand)]
     Cluster(bootstrap::ClusterCommand),
     /// Create a new cluster from a backup, with this host as its only node
@@ -76,7 +76,7 @@ pub(super) enum Command {
         /// The directory to write to, such as /usr/local/share/man/man1
         dir: PathBuf,
     },
-    /// Check that this host can run a node, and print a remedy for each problem; changes nothing
+    /// Check that this host can run a node, and print a remedy for each problem; changes nothing without --fix
     Doctor(super::doctor::DoctorArgs),
     /// Manage the cluster's certificate authority: certificates for users and nodes
     #[command(subcommand)]
@@ -108,6 +108,8 @@ pub(super) enum Internal {
     Fence(FenceArgs),
     /// Power off the guests of a node whose daemon is not running
     PowerOffGuests(NodeFlags),
+    /// Bind the PCI devices of VMs to vfio-pci, early in the host's boot
+    HoldDevices,
     /// Fork a shim for each job that the node requests on stdin
     Shim,
     /// Relay the connections that the node hands over on stdin

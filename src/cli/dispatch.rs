@@ -50,6 +50,7 @@ pub(super) fn run(args: CommandLine) -> ExitCode {
             });
             initialized.and_then(|text| print(&text))
         }
+        Command::Cluster(bootstrap::ClusterCommand::Join(joiner)) => join_cluster(joiner),
         Command::Cluster(bootstrap::ClusterCommand::Key(key::KeyCommand::Rotate)) => {
             return client::run(&args.at, &ClientCommand::RotateKey);
         }
@@ -108,6 +109,9 @@ pub(super) fn run_internal(command: Internal) -> ExitCode {
                 .map_err(|error| error.to_string())
                 .and_then(|json| blixard_command::output::print(json.as_bytes()).map_err(|error| error.to_string())),
         ),
+        Internal::HoldDevices => exit_code(client::block_on(async {
+            blixard_engine_host::passthrough::hold_at_boot().await.map_err(|error| error.to_string())
+        })),
         Internal::RunQuery => archive::query_main(),
         Internal::Machine { command, save, .. } => runner::run(&command, save),
         Internal::PowerOffGuests(flags) => exit_code(
@@ -129,6 +133,16 @@ fn exit_code(result: Result<(), String>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn join_cluster(joiner: bootstrap::JoinArgs) -> Result<(), String> {
+    let bootstrap::JoinArgs { token, advertise, config, data, mount, node: name } = joiner;
+    let flags = blixard_config::ConfigFlags { config, data, mount, name, ..blixard_config::ConfigFlags::default() };
+    let config = Config::load(&flags, std::env::vars_os()).map_err(|errors| errors.to_string())?;
+    let joining = async { blixard_serve::join_cluster(&config, &token, &advertise).await.map_err(|e| e.to_string()) };
+    print(&client::block_on(joining)?)?;
+    super::doctor::warn_of_firewalls(&config);
+    Ok(())
 }
 
 fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Result<(), String> {

@@ -40,6 +40,28 @@ pub struct InitArgs {
     pub advertise: Option<String>,
 }
 
+/// The arguments of `blixard cluster join`.
+#[derive(Debug, Clone, Args)]
+pub struct JoinArgs {
+    /// From 'blixard cluster invite'. Use '-' to read it from stdin, which hides it from other local users
+    pub token: String,
+    /// The name or address at which other nodes reach this one, such as beta or 10.0.0.2!5640
+    #[arg(long, value_name = "HOST[!PORT]")]
+    pub advertise: String,
+    /// The node's configuration file; default: /etc/blixard.toml if it exists
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// The data directory; default: as configured, else /var/lib/blixard
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<String>,
+    /// The tree's mount point, which is checked first; default: as configured, else /n/blixard
+    #[arg(long, value_name = "DIR")]
+    pub mount: Option<String>,
+    /// The node's name; default: as configured, else the host name
+    #[arg(long, visible_alias = "name", value_name = "NODE")]
+    pub node: Option<String>,
+}
+
 /// The subcommands of `blixard cluster`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ClusterCommand {
@@ -51,7 +73,7 @@ pub enum ClusterCommand {
         #[command(flatten)]
         first: InitArgs,
     },
-    /// Print a single-use join token; on the new host, run blixard serve --join TOKEN --advertise HOST
+    /// Print a single-use join token; on the new host, run blixard cluster join TOKEN --advertise HOST
     Invite {
         /// The new node's role: voter, learner or worker
         #[arg(long, default_value = "voter")]
@@ -60,6 +82,8 @@ pub enum ClusterCommand {
         #[arg(long, default_value = "1h")]
         expires: String,
     },
+    /// Make this host a node of an existing cluster; start the node afterwards
+    Join(JoinArgs),
     /// Export or rotate the cluster key, which encrypts secrets
     #[command(subcommand)]
     Key(super::key::KeyCommand),
@@ -266,7 +290,11 @@ async fn request_join(token: &JoinToken, join_request: &PeerRequest) -> Result<J
     }
     Err(Refusal::new(
         Code::HostDown,
-        format!("no member of the cluster could admit this host: {}", failures.join("; ")),
+        format!(
+            "no member of the cluster could admit this host: {}; check that a member is running, and that its firewall \
+             opens that port for TCP",
+            failures.join("; ")
+        ),
     ))
 }
 

@@ -20,7 +20,7 @@ pub enum MemberError {
     /// The data directory has no member file.
     #[error(
         "not found: {data} does not belong to a cluster yet: create one with 'blixard cluster init NAME --data \
-         {data}', or join one with 'blixard serve --join TOKEN' (run 'blixard cluster invite' on an existing node to \
+         {data}', or join one with 'blixard cluster join TOKEN' (run 'blixard cluster invite' on an existing node to \
          get TOKEN); if this node lost its disk, join again: never create a second cluster in its place", data = .0.display()
     )]
     Missing(PathBuf),

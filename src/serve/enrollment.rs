@@ -5,6 +5,7 @@ use blixard_cluster::bootstrap::{self, ClusterError, Joiner};
 use blixard_cluster::ca;
 use blixard_cluster::member_file::{self, Member, MemberError};
 use blixard_config::{Config, ConfigSource};
+use blixard_engine::DataDir;
 use blixard_engine_state::STATE_FORMAT_MIN;
 use blixard_text::Refusal;
 use std::path::Path;
@@ -28,6 +29,30 @@ pub(super) async fn load_or_join(config: &Config, data_dir: &Path, start: &Start
         change_address(data_dir, &mut member, advertise).await?;
     }
     Ok(member)
+}
+
+/// `blixard cluster join`: makes this host a member without starting its node, and returns the text to print. The
+/// member enters Raft at its first start, so the cluster's quorum does not depend on it until then.
+pub async fn join_cluster(config: &Config, token: &str, advertise: &str) -> Result<String, ServeError> {
+    let token = if token == TOKEN_FROM_STDIN { read_token_from_stdin().await? } else { token.to_owned() };
+    let data = config.data_dir.display();
+    // This comes before the lock, so that a script can repeat the command beside the running node.
+    if let Ok(member) = Member::read(&config.data_dir) {
+        check_already_joined(&config.data_dir, &member, &token)?;
+        check_name(config, &config.data_dir, &member)?;
+        let Member { name, cluster, address, .. } = member;
+        return Ok(format!("{data} is already node '{name}' of cluster '{cluster}', at {address}\n"));
+    }
+    config.check_paths()?;
+    let data_dir = DataDir::open(&config.data_dir)?;
+    let start = StartOptions { join: Some(token), advertise: Some(advertise.to_owned()), ..StartOptions::default() };
+    let joined = load_or_join(config, data_dir.path(), &start).await;
+    data_dir.undo_start()?;
+    let Member { name, cluster, address, .. } = joined?;
+    Ok(format!(
+        "joined cluster '{cluster}' as node '{name}' in {data}: other nodes will reach it at {address}\n\
+         start it: systemctl enable --now blixard, or blixard serve --data {data}\n"
+    ))
 }
 
 /// Whether other members hold a copy of this node's log.
@@ -62,7 +87,7 @@ fn check_already_joined(data_dir: &Path, member: &Member, token: &str) -> Result
     }
     if member.raft == Member::FIRST_RAFT_ID {
         let message = format!(
-            "{} bootstrapped the cluster '{}' and cannot join another: omit --join to start it; to join a cluster, \
+            "{} bootstrapped the cluster '{}' and cannot join another: start it without a token; to join a cluster, \
              use a different --data or move this directory away",
             data_dir.display(),
             member.cluster

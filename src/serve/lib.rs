@@ -36,6 +36,7 @@ mod tasks;
 mod worker;
 
 pub use drivers::QEMU;
+pub use enrollment::join_cluster;
 pub use error::ServeError;
 pub use peer_service::bind_addresses;
 pub use shutdown::power_off_guests;

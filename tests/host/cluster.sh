@@ -43,9 +43,8 @@ three_nodes_form_a_cluster() {
         --config /dev/null --data "$work/witness" --mount "$work/tree" --images "$TARGET/host/images" --trace error \
         --listen "unix!$work/sock" --advertise "$LAN_ADDRESS" --join "$(on alpha 'blixard cluster invite')" &
     eventually on alpha 'echo drain > /n/blixard/nodes/witness/ctl'
-    on beta "systemd-run --quiet --unit blixard-join --service-type notify --property TimeoutStartSec=infinity \
-            blixard serve --advertise $(tunnel_address beta) --join $(on alpha 'blixard cluster invite')
-        systemctl stop blixard-join; systemctl enable --now blixard"
+    on beta "blixard cluster join $(on alpha 'blixard cluster invite') --advertise $(tunnel_address beta)
+        systemctl enable --now blixard"
     on beta 'blixard doctor | tee /dev/stderr | grep "^ok *storage"'
 }
 

@@ -15,8 +15,8 @@ use std::sync::Arc;
 const DEFAULT_EXPIRY_MS: u64 = 3_600_000;
 
 pub(crate) const USAGE: &str = "\
-# Write attr=value here to invite one host; read the token back from the same open file, and start that host with
-#     blixard serve --join TOKEN --advertise HOST
+# Write attr=value here to invite one host; read the token back from the same open file, and run this on that host:
+#     blixard cluster join TOKEN --advertise HOST
 # role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log);
 #              three or five voters are usual
 # expires=1h   how long the token is valid, at most 168h; it can be used once

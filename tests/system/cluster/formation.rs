@@ -115,6 +115,24 @@ fn member_that_never_started_does_not_block_the_cluster() {
 }
 
 #[test]
+fn cluster_join_returns_and_can_be_repeated() {
+    let lab = Lab::new(2);
+    let alpha = cluster(&lab, 1).remove(0);
+    let mut beta = Node::new(&lab, 1);
+    let (token, address, mount) = (alpha.token("voter"), beta.address(), beta.path(""));
+    let mount = mount.to_str().unwrap();
+    let join = |token| ["cluster", "join", token, "--node", "beta", "--advertise", &address, "--mount", mount];
+    let refused = beta.command(&join("blixard1.AAAA")).output().unwrap();
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("invalid token"));
+    assert!(beta.blixard(&join(&token)).starts_with("joined cluster 'lab' as node 'beta'"));
+    // The cluster does not need a voter that has not started.
+    alpha.new_object("vms/new", "name=web image=tiny").unwrap();
+    beta.start(&[]);
+    assert!(beta.blixard(&join(&token)).contains("is already node 'beta' of cluster 'lab'"));
+    await_voters(&[alpha, beta], 2);
+}
+
+#[test]
 fn rejected_join_gives_a_reason_and_leaves_nothing() {
     let lab = Lab::new(3);
     let (mut alpha, mut beta, gamma) = (Node::new(&lab, 0), Node::new(&lab, 1), Node::new(&lab, 2));
