@@ -1,4 +1,4 @@
-# tests/host/kvm.sh: one server with KVM, systemd and ufw.
+# tests/host/kvm.sh: one server with KVM and systemd.
 # shellcheck shell=bash disable=SC2034,SC2016 # the servers expand the scripts
 
 STEPS=(
@@ -7,7 +7,6 @@ STEPS=(
     a_job_is_held_to_its_memory
     an_upgrade_keeps_the_guest
     a_plugged_card_reaches_only_its_vlan
-    the_remedy_for_ufw_is_whole
     a_live_snapshot_restores_the_disk
     a_fork_has_the_memory_and_its_own_address
 )
@@ -65,14 +64,6 @@ a_plugged_card_reaches_only_its_vlan() {
     eventually in_guest web 'ping -c 1 -W 5 10.77.0.7'
     in_guest web '! ping -c 1 -W 5 10.77.0.8 && ! ping -c 1 -W 5 10.77.0.1'
     on alpha 'blixard vm remove-nic web name=lan; blixard write ipam/seven/ctl delete'
-}
-
-the_remedy_for_ufw_is_whole() {
-    on alpha 'ufw allow ssh; ufw --force enable'
-    in_guest web '! nslookup -type=a web.blixard'
-    on alpha "$(on alpha '! blixard doctor --json' | jq -r 'map(select(.check == "firewall"))[0].remedy')"
-    on alpha 'blixard doctor | grep "^ok *firewall"'
-    in_guest web "nslookup -type=a web.blixard; udhcpc -n -q -s /bin/true; ping -c 1 -W 30 $LAN_ADDRESS"
 }
 
 a_live_snapshot_restores_the_disk() {

@@ -7,6 +7,9 @@ LAN_ADDRESS=10.97.0.1
 declare -A HOST_NUMBERS=([alpha]=2 [beta]=3)
 # An emulated server is many times slower than a real one.
 STEP_SECONDS=600
+# A scenario may set these: further arguments for QEMU, and for the servers' kernel.
+SERVER_DEVICES=()
+SERVER_KERNEL_ARGUMENTS=
 
 create_lan() {
     ip link set lo up
@@ -39,11 +42,11 @@ eventually() {
 
 # power_on HOST...
 power_on() {
-    local host
+    local host arguments="root=/dev/vda console=ttyS0 net.ifnames=0 mitigations=off no_timer_check"
     for host; do
         qemu-system-x86_64 -nodefaults -display none -machine q35 -accel tcg -cpu max,la57=off -m 2G -no-reboot \
             -kernel "$IMAGE/kernel" -initrd "$IMAGE/initrd" -serial "file:$work/$host.console" \
-            -append "root=/dev/vda console=ttyS0 net.ifnames=0 mitigations=off no_timer_check systemd.hostname=$host" \
+            -append "$arguments systemd.hostname=$host $SERVER_KERNEL_ARGUMENTS" "${SERVER_DEVICES[@]}" \
             -drive "file=$work/$host.qcow2,if=virtio,cache=unsafe" -device virtio-rng-pci \
             -netdev "tap,id=lan,ifname=$host,script=no,downscript=no" \
             -device "virtio-net-pci,netdev=lan,romfile=,mac=02:00:00:00:00:0${HOST_NUMBERS[$host]}" &
