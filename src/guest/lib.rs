@@ -30,15 +30,18 @@
 //! - [`tree`]: connects the guest's mount of the tree to its server
 //! - [`usage`]: the format of `/usage`
 //! - [`client`]: the host's side
+//! - [`qemu_ga`]: the client for guests that have only qemu-guest-agent; [`any_agent`] has what both agents can do
 //! - the crate in `agent/`: the guest's side, the program `blixard-guest`
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod any_agent;
 pub mod client;
 pub mod cloud_init;
 pub mod container;
 pub mod exec_protocol;
 pub mod handshake;
+pub mod qemu_ga;
 pub mod script;
 pub mod service;
 pub mod session;

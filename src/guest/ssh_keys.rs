@@ -16,5 +16,5 @@ pub async fn apply(guest: &GuestClient, keys: &[String], removed: &[String]) -> 
     let removals = removed.iter().chain(keys).filter_map(|key| Some(format!("- {}\n", blob(key)?)));
     let edits: String = removals.chain(keys.iter().map(|key| format!("+ {key}\n"))).collect();
     let argv = ["/bin/sh", "-c", include_str!("set-keys.sh"), "sh", DEFAULT_USER_SCRIPT, include_str!("edit-keys.sh")];
-    script::run(guest, &argv, &edits, TIMEOUT).await
+    script::run(guest, &argv, &edits, TIMEOUT).await.map(drop)
 }

@@ -47,5 +47,7 @@ pub async fn is_installed(guest: &GuestClient, stamp: &str) -> bool {
 /// Both texts are PEM. `roots` is for a guest that has none.
 pub async fn install(guest: &GuestClient, authorities: &str, roots: &str, stamp: &str) -> Result<(), ScriptError> {
     let argv = [&["/bin/sh", "-c", include_str!("trust.sh"), BUNDLE, stamp][..], &SYSTEM_BUNDLES].concat();
-    script::run(guest, &argv, format!("{roots}\n# blixard begin\n{authorities}# blixard end\n"), TIMEOUT).await
+    script::run(guest, &argv, format!("{roots}\n# blixard begin\n{authorities}# blixard end\n"), TIMEOUT)
+        .await
+        .map(drop)
 }

@@ -66,7 +66,7 @@ impl FileSystemUsage {
 
 /// Shortens a path, and replaces the characters that would need quotes in a status or a message.
 pub fn plain_path(path: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+@".contains(c);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+@:".contains(c);
     path.chars().take(PATH_BYTES_MAX).map(|c| if is_plain(c) { c } else { '?' }).collect()
 }
 

@@ -79,7 +79,7 @@ fn a_clone_has_a_new_identity_and_needs_the_right_to_the_disk_and_a_quota() {
 
     let id = created(&mut cluster, "root", clone_of(source));
     let clone = cluster.expect_vm(id);
-    assert_eq!(*clone.spec, VmSpec { cpus: 2, hardware: Some(2), ..with_disk() });
+    assert_eq!(*clone.spec, VmSpec { cpus: 2, hardware: Some(3), ..with_disk() });
     assert_eq!((&*clone.owner, clone.actual), ("root", ActualState::Stopped));
     assert_ne!(clone.ip, ip);
 

@@ -15,6 +15,7 @@ mod devices;
 mod disks;
 mod entries;
 mod eviction;
+mod foreign_guests;
 mod health;
 mod hooks;
 mod image_imports;

@@ -184,7 +184,7 @@ fn set_changes_only_given_attributes_and_used_image_stays() {
         SpecChanges { image: Some("other".into()), restart: Some(RestartPolicy::Never), ..Default::default() };
     cluster.verb(vm, set(None, changes.clone())).unwrap();
     assert_eq!(cluster.verb(vm, set(None, changes)), Ok(Reply::Unchanged));
-    let expected = VmSpec { image: "other".into(), restart: RestartPolicy::Never, hardware: Some(2), ..spec() };
+    let expected = VmSpec { image: "other".into(), restart: RestartPolicy::Never, hardware: Some(3), ..spec() };
     assert_eq!((&*cluster.expect_vm(vm).spec, cluster.expect_vm(vm).generation), (&expected, 1));
     assert_eq!(cluster.submit_err(user("root"), Command::ImageForget { name: "other".into() }).0, Code::Busy);
     cluster.submit_ok(user("root"), Command::ImageForget { name: "tiny".into() });

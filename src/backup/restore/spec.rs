@@ -45,6 +45,9 @@ impl RestoreSpec {
         let is_replaced = |key: &str| given.iter().any(|(given, _)| given == key || given == "pool" && key == "ip");
         let saved = attrs::parse_words(&manifest.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
         let saved = saved.into_iter().filter(|attr| !matches!(&*attr.key, "id" | "name") && !is_replaced(&attr.key));
+        // Under another name, it may run beside the VM that was saved.
+        let is_copy = new_name.is_some() && new_name != manifest.name.as_deref();
+        let saved = saved.filter(|attr| !(is_copy && attr.key == "uuid"));
         let saved = saved.map(|attr| (attr.key, attr.value.unwrap_or_default())).collect();
         given.retain(|(_, value)| !value.is_empty());
         let vm_name = new_name.or(manifest.name.as_deref());

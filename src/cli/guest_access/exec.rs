@@ -5,6 +5,7 @@ use super::{FATAL_SIGNALS, Sink, exit_code_for};
 use blixard_client::Cluster;
 use blixard_client::internal::{Session, attribute};
 use blixard_command::failure::Failure;
+use blixard_command::output::warn;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use futures::TryFutureExt;
@@ -16,6 +17,9 @@ use tokio::signal::unix::SignalKind;
 
 /// How long a command may take to exit after SIGTERM. `exec` itself must end even if the guest hangs.
 const TERMINATION_GRACE: Duration = Duration::from_secs(10);
+
+/// How long input may stay open before `exec` checks whether the command is waiting for its end.
+const OPEN_INPUT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// The arguments of `blixard exec`.
 #[derive(Debug, Clone, Args)]
@@ -83,7 +87,11 @@ pub(super) async fn run(
     command: &[String],
     place: &[String],
 ) -> Result<ExitCode, Failure> {
-    let has_input = !args.no_stdin && !terminal::is_background();
+    let mut has_input = !args.no_stdin && !terminal::is_background();
+    if has_input && !command.is_empty() && io::stdin().is_terminal() && has_only_qemu_ga(client, vm).await {
+        // The command would not start until the user has typed Ctrl-D.
+        has_input = false;
+    }
     let all_terminals = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
     let has_terminal = args.tty || (!args.no_tty && has_input && all_terminals);
 
@@ -96,7 +104,15 @@ pub(super) async fn run(
     let fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
     let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };
 
-    let input = async { if has_input { session.send_and_end(tokio::io::stdin()).err_into().await } else { Ok(()) } };
+    let input = async {
+        if !has_input {
+            return Ok(());
+        }
+        tokio::select! {
+            sent = session.send_and_end(tokio::io::stdin()).err_into() => sent,
+            never = explain_open_input(client, vm) => match never {},
+        }
+    };
     let (stdout, stderr) = (Sink::new(io::stdout())?, Sink::new(io::stderr())?);
     let output = async { tokio::try_join!(stdout.copy_from(&session.out), stderr.copy_from(&session.err)) };
     tokio::select! {
@@ -104,6 +120,19 @@ pub(super) async fn run(
         signal = hangup_signal(&session, fatal) => Ok(exit_code_for(signal)),
         never = forward_signals(&session, interrupts, resizes) => match never {},
     }
+}
+
+/// After an error, the start of the session explains it.
+async fn has_only_qemu_ga(client: &Cluster, vm: &str) -> bool {
+    client.vm(vm).view().await.is_ok_and(|view| view.guest_agent.is_some())
+}
+
+async fn explain_open_input(client: &Cluster, vm: &str) -> std::convert::Infallible {
+    tokio::time::sleep(OPEN_INPUT_NOTICE_DELAY).await;
+    if has_only_qemu_ga(client, vm).await {
+        warn("qemu-guest-agent starts the command only when its input has ended; use -n if it needs none");
+    }
+    pending().await
 }
 
 /// Resolves with the signal that ends `exec` before its command. The command gets a chance to act on SIGTERM.

@@ -76,14 +76,14 @@ async fn power_off(vm: VmId, instance: Arc<dyn Instance>, timeout: Duration) {
     let requesting = async {
         request_power_down(&*instance).await;
         // A guest that was still booting missed the request.
-        if instance.guest_ready().now_or_never().is_none() && instance.guest_ready().await.is_ok() {
+        if has_booted(&*instance).now_or_never().is_none() && has_booted(&*instance).await {
             request_power_down(&*instance).await;
         }
         // So did a guest that reboots.
         let mut resets = 0;
         loop {
             resets = instance.guest_reset(resets).await;
-            if instance.guest_ready().await.is_ok() {
+            if has_booted(&*instance).await {
                 request_power_down(&*instance).await;
             }
         }
@@ -98,6 +98,15 @@ async fn power_off(vm: VmId, instance: Arc<dyn Instance>, timeout: Duration) {
             blixard_util::warn!(%vm, "the guest did not power off in time; ending it");
             instance.discard().await;
         }
+    }
+}
+
+/// Waits until either guest agent answers. False if the VM exits first.
+async fn has_booted(instance: &dyn Instance) -> bool {
+    tokio::select! {
+        biased;
+        ready = instance.guest_ready() => ready.is_ok(),
+        () = instance.qemu_ga_ready() => true,
     }
 }
 

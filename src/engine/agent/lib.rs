@@ -15,6 +15,7 @@
 //! - Images: imports, fetches and registers the images of this host.
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
+//! - Passthrough: reports this host's USB and PCI devices, and gives them to VMs.
 //! - Gateway: runs the process through which guests reach named hosts, and answers its questions.
 //! - Sleep: suspends idle VMs, and wakes them for their clients.
 //! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
@@ -51,6 +52,7 @@ mod metrics;
 mod network;
 mod operations;
 mod options;
+mod passthrough;
 mod platform;
 mod record;
 mod report;
@@ -302,6 +304,7 @@ impl Agent {
         volumes::search::start(&agent.0.volumes, &supervisor).map_err(AgentError::Task)?;
         volumes::named::reconciler::start(&agent.0.volume_worker, &supervisor).map_err(AgentError::Task)?;
         agent.start_storage_tasks(&supervisor).map_err(AgentError::Task)?;
+        passthrough::start(&agent.0, &supervisor).map_err(AgentError::Task)?;
         platform::start(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
         Ok(agent)
     }

@@ -51,4 +51,6 @@ pub struct FirmwareBoot {
     pub has_secure_boot: bool,
     /// The CD-ROMs are tried before the disk.
     pub prefers_cdrom: bool,
+    /// The first disk was blank at the launch, so a CD-ROM's "Press any key" may be answered until the guest writes.
+    pub has_blank_disk: bool,
 }

@@ -57,6 +57,10 @@ pub enum DeviceKind {
     Display,
     /// The file with its state, which is created at the first launch.
     Tpm(PathBuf),
+    /// The controller of one USB device of the host. [`crate::HotPlug::attach_usb`] connects the device.
+    UsbController,
+    /// The sorted addresses of an IOMMU group of the host, which must be bound to vfio-pci.
+    HostPci(Vec<String>),
 }
 
 /// A VM's network card.
@@ -110,6 +114,11 @@ impl Devices {
     /// Such a VM is launched paused, so that its clients can be recorded for fencing before they write.
     pub fn uses_ceph(&self) -> bool {
         self.list.iter().any(Device::is_on_ceph)
+    }
+
+    /// The kernel locks all the memory of such a guest, because the device may write anywhere in it.
+    pub fn has_host_pci(&self) -> bool {
+        self.list.iter().any(|device| matches!(device.kind, DeviceKind::HostPci(_)))
     }
 
     pub fn disk(&self, name: &str) -> Option<&Qcow2Chain> {

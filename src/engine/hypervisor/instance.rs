@@ -4,7 +4,9 @@ use crate::{
     BlockControl, Device, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault,
 };
 use async_trait::async_trait;
+use blixard_guest::any_agent::AnyAgent;
 use blixard_guest::client::GuestClient;
+use blixard_guest::qemu_ga::QemuGa;
 use bytes::Bytes;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -117,7 +119,7 @@ pub trait Power: Send + Sync {
 /// The guest's agent and its serial console.
 #[async_trait]
 pub trait GuestLink: Send + Sync {
-    /// Resolves when the guest agent first responds in this generation.
+    /// Resolves when Blixard's own guest agent first responds in this generation.
     async fn guest_ready(&self) -> Result<(), HypervisorError>;
     /// Resolves with the reset count once it exceeds `seen`. Only resets of a guest whose agent had responded are
     /// counted, since the VM was launched or adopted.
@@ -126,6 +128,22 @@ pub trait GuestLink: Send + Sync {
     }
     /// Waits for the guest agent to respond, and returns the connection to it.
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
+    /// Resolves when qemu-guest-agent has responded, and Blixard's own agent is not expected any more.
+    async fn qemu_ga_ready(&self) {
+        std::future::pending().await
+    }
+    /// Waits until the guest has opened the port of qemu-guest-agent, and returns the connection to it.
+    async fn qemu_ga(&self) -> QemuGa {
+        std::future::pending().await
+    }
+    /// Waits for either agent, and prefers Blixard's own.
+    async fn any_agent(&self) -> Result<AnyAgent, HypervisorError> {
+        tokio::select! {
+            biased;
+            own = self.guest() => own.map(AnyAgent::Own),
+            other = self.qemu_ga() => Ok(AnyAgent::QemuGa(other)),
+        }
+    }
     /// Attaches to the live serial console. Earlier output is not replayed.
     async fn console(&self) -> Result<Console, HypervisorError>;
     /// Adds output that has bypassed the serial port to the console and its log.
@@ -150,6 +168,20 @@ pub trait HotPlug: Send + Sync {
     async fn limit(&self, name: &str, iops: u32, bandwidth: u64) -> Result<(), HypervisorError>;
     /// Empties a CD-ROM drive even if the guest has locked it, and inserts the file if there is one.
     async fn change_medium(&self, name: &str, iso: Option<&Path>) -> Result<(), HypervisorError>;
+
+    /// The key of the host's device on the USB controller in this slot of the bridge. It may have been pulled out.
+    async fn attached_usb(&self, _slot: u8) -> Result<Option<String>, HypervisorError> {
+        Ok(None)
+    }
+
+    /// Connects an open device to that controller. The key has letters and digits.
+    async fn attach_usb(&self, _slot: u8, _key: &str, _device: OwnedFd) -> Result<(), HypervisorError> {
+        Err(HypervisorError::Permanent("this hypervisor does not support USB passthrough".to_owned()))
+    }
+
+    async fn detach_usb(&self, _slot: u8, _key: &str) -> Result<(), HypervisorError> {
+        Ok(())
+    }
 }
 
 /// The display of a running or paused VM.

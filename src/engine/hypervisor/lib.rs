@@ -42,8 +42,16 @@ pub struct LaunchSpec {
     pub vm: u64,
     /// Identifies this start of the VM. Generations never share sockets or logs.
     pub generation: u64,
-    /// The VM's UUID (RFC 9562, hyphenated), the same in all generations.
+    /// The UUID in its SMBIOS tables: hyphenated, and in lower case.
     pub uuid: String,
+    /// The VM generation ID, as a UUID. It has nothing to do with `generation`.
+    #[serde(default)]
+    pub generation_id: Option<String>,
+    #[serde(default)]
+    pub has_qemu_ga_port: bool,
+    /// It gets the clock and the Hyper-V features that Windows expects.
+    #[serde(default)]
+    pub is_windows: bool,
     /// Virtual CPUs, at least 1.
     pub cpus: u32,
     /// Guest memory in bytes, a multiple of 1 MiB.

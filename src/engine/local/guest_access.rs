@@ -3,6 +3,7 @@
 use blixard_engine_state::Guest;
 use blixard_engine_state::VmId;
 use blixard_guest::client::GuestClient;
+use blixard_guest::qemu_ga::QemuGa;
 use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -28,6 +29,11 @@ pub trait GuestAccess {
     /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
     /// result: that would keep the connection open after the guest has reset.
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>>;
+
+    /// Like [`GuestAccess::guest`], for qemu-guest-agent.
+    fn qemu_ga(&self, _vm: VmId) -> BoxFuture<'static, QemuGa> {
+        Box::pin(std::future::pending())
+    }
 
     /// Makes the guest ready for a user's command, and returns the variables to add. The caller sets the deadline.
     fn prepare_exec(&self, vm: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>>;

@@ -4,7 +4,7 @@ use blixard_engine_hypervisor::{BlockControl, HypervisorError, Instance, VcpuSta
 use futures::FutureExt;
 use std::time::Duration;
 
-/// How long a guest's file systems stay frozen at most. The guest enforces it.
+/// How long a guest's file systems stay frozen at most.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
@@ -31,11 +31,10 @@ pub(crate) async fn while_frozen<E>(
     work: impl Future<Output = Result<(), E>>,
 ) -> Result<bool, E> {
     let is_running = matches!(instance.vcpu_state().await, Ok(VcpuState::Running));
-    let guest = instance.guest().now_or_never().and_then(Result::ok).filter(|_| is_running);
+    let guest = instance.any_agent().now_or_never().and_then(Result::ok).filter(|_| is_running);
     let Some(guest) = guest else { return work.await.map(|()| false) };
-    let frozen = guest.freeze(FREEZE_TIMEOUT).await;
-    let done = work.await;
-    let was_frozen = frozen.and(guest.thaw().await).unwrap_or_else(|error| {
+    let (done, was_frozen) = guest.while_frozen(FREEZE_TIMEOUT, work).await;
+    let was_frozen = was_frozen.unwrap_or_else(|error| {
         blixard_util::info!(%error, "the guest's file systems were not frozen for a snapshot");
         false
     });

@@ -10,7 +10,7 @@ async fn bad_checks_are_refused_with_what_is_allowed() {
     let cluster = Cluster::new().await;
     cluster.create_vm("image=tiny memory=64M check=http:80 check=agent").await;
     let before = cluster.read("vms/1/spec").await;
-    assert!(before.ends_with(" check=http:80/ check=agent hardware=2\n"), "{before}");
+    assert!(before.ends_with(" check=http:80/ check=agent hardware=3\n"), "{before}");
     let forms = "tcp:PORT, http:PORT/PATH, exec:COMMAND, agent or image";
     let malformed =
         ["80", "udp:53", "tcp:", "tcp:+80", "tcp:65536", "tcp:db:80", "http://db/", "https:443/", "agent:1"];

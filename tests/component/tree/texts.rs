@@ -45,7 +45,7 @@ async fn vm_spec_round_trips() {
     cluster.create_vm("name=web image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s").await;
     let spec = cluster.read("vms/1/spec").await;
     let whole =
-        "image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s ha=stay place=spread priority=5 hardware=2\n";
+        "image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s ha=stay place=spread priority=5 hardware=3\n";
     assert_eq!(spec, whole);
     let copy = cluster.create_vm(&spec).await;
     assert_eq!(cluster.read(&format!("vms/{copy}/spec")).await, spec);

@@ -5,6 +5,7 @@ mod calls;
 mod failover;
 mod families;
 mod hostdevs;
+mod identity;
 mod missing;
 mod sleep;
 mod table;

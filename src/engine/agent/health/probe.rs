@@ -6,7 +6,8 @@
 use blixard_engine_host::ServiceMode;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::{HealthCheck, JobSpec, State, Vm};
-use blixard_guest::client::{GuestClient, GuestCommandHandle, is_at_capacity, is_unsupported};
+use blixard_guest::any_agent::{AnyAgent, AnyCommand};
+use blixard_guest::client::{is_at_capacity, is_unsupported};
 use blixard_guest::exec_protocol::GuestExitReason;
 use blixard_guest::session::SessionSpec;
 use blixard_text::{Code, duration};
@@ -171,7 +172,7 @@ impl Target<'_> {
     }
 
     async fn ping(&self) -> Result<(), CheckError> {
-        match self.instance.guest().await {
+        match self.instance.any_agent().await {
             Ok(guest) => guest.ping().await.map_err(|_| failed("the guest agent did not respond")),
             // A simulated VM only pretends to have an agent.
             Err(HypervisorError::Permanent(_)) => self.instance.guest_ready().await.map_err(failed),
@@ -179,8 +180,8 @@ impl Target<'_> {
         }
     }
 
-    async fn guest(&self) -> Result<Arc<GuestClient>, CheckError> {
-        self.instance.guest().await.map_err(|error| match error {
+    async fn guest(&self) -> Result<AnyAgent, CheckError> {
+        self.instance.any_agent().await.map_err(|error| match error {
             HypervisorError::Permanent(reason) => CheckError::Unavailable(reason),
             error => failed(error),
         })
@@ -214,7 +215,7 @@ impl Target<'_> {
 }
 
 /// Discards the command's output, which would otherwise block it.
-async fn wait_for_exit(command: &GuestCommandHandle) -> Result<(), CheckError> {
+async fn wait_for_exit(command: &AnyCommand) -> Result<(), CheckError> {
     let discard = async {
         let _ = command.close_stdin().await;
         tokio::join!(discard_output(command, false), discard_output(command, true));
@@ -224,7 +225,14 @@ async fn wait_for_exit(command: &GuestCommandHandle) -> Result<(), CheckError> {
         exit = command.wait() => exit,
         never = discard => never,
     };
-    match exit.map_err(|_| failed("the guest agent did not respond"))?.reason {
+    let exit = exit.map_err(|error| match command {
+        // Some distributions disable `guest-exec`, which says nothing about the guest's health.
+        AnyCommand::QemuGa(_) if error.is_refused_with(Code::Fault) => {
+            CheckError::Unavailable("qemu-guest-agent cannot run the command; try it with 'exec'".to_owned())
+        }
+        _ => failed("the guest agent did not respond"),
+    })?;
+    match exit.reason {
         GuestExitReason::Code(0) => Ok(()),
         GuestExitReason::Code(code) => Err(failed(format!("exit code {code}"))),
         GuestExitReason::Signal(signal) => Err(failed(format!("killed by signal {signal}"))),
@@ -232,7 +240,7 @@ async fn wait_for_exit(command: &GuestCommandHandle) -> Result<(), CheckError> {
     }
 }
 
-async fn discard_output(command: &GuestCommandHandle, is_stderr: bool) {
+async fn discard_output(command: &AnyCommand, is_stderr: bool) {
     let mut offset = 0;
     loop {
         let read = if is_stderr { command.read_stderr(offset).await } else { command.read_stdout(offset).await };

@@ -47,7 +47,8 @@ fn can_continue(old: &Vm, new: &Vm) -> bool {
 }
 
 fn has_booted_or_resumed(old: &Vm, new: &Vm) -> bool {
-    (old.generation, old.actual) != (new.generation, new.actual) || (old.run.guest_ready && !new.run.guest_ready)
+    (old.generation, old.actual) != (new.generation, new.actual)
+        || (old.run.has_any_agent() && !new.run.has_any_agent())
 }
 
 /// The grace period starts when the guest boots or resumes. A new policy or a new run of the daemon does not renew it.

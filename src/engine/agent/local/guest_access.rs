@@ -9,6 +9,7 @@ use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::Guest;
 use blixard_engine_state::{Vm, VmId};
 use blixard_guest::client::GuestClient;
+use blixard_guest::qemu_ga::QemuGa;
 use blixard_text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -54,9 +55,17 @@ impl GuestAccess for Agent {
         })
     }
 
+    fn qemu_ga(&self, vm: VmId) -> BoxFuture<'static, QemuGa> {
+        let shared = self.0.clone();
+        Box::pin(async move { shared.instances.wait_for(vm).await.qemu_ga().await })
+    }
+
     fn prepare_exec(&self, id: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>> {
         let current = move || self.0.engine.state().vms.get(id).cloned();
         Box::pin(async move {
+            if let Some(vm) = current().filter(|vm| vm.run.has_qemu_ga) {
+                return environment::for_qemu_ga(&self.0, &vm).await;
+            }
             // A command would otherwise write to the first disk, where a volume is about to be mounted.
             let is_preparing = || {
                 current()

@@ -4,11 +4,16 @@ use crate::AgentShared;
 use crate::images::ContainerNeeds;
 use crate::volumes::Volumes;
 use blixard_engine_adapters::JobBootImage;
-use blixard_engine_hypervisor::{Boot, CpuSpec, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, VarStore};
+use blixard_engine_hypervisor::{
+    Boot, CpuSpec, DeviceKind, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, LaunchSpec, VarStore,
+};
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::vm::device::BootOrder;
 use blixard_engine_state::{Firmware, State, Vm};
-use blixard_engine_volumes::Companion;
+use blixard_engine_volumes::{Companion, VolumeError};
+
+/// A disk with only zeros here has no partition table. No disk is smaller.
+const DISK_START_BYTES: usize = 1 << 20;
 
 pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
     let Some(image) = vm.boot.as_ref().filter(|_| vm.has_firmware()) else {
@@ -27,8 +32,29 @@ pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, Hyper
             uefi_vars,
             has_secure_boot: vm.spec.has_secure_boot(),
             prefers_cdrom: vm.spec.boot_order == Some(BootOrder::CdromFirst),
+            has_blank_disk: false,
         },
     })
+}
+
+/// Sets `has_blank_disk` for a UEFI boot with a CD-ROM. The VM's volume must be active.
+pub(super) async fn detect_blank_disk(volumes: &Volumes, vm: &Vm, machine: &mut LaunchSpec) {
+    let has_cdrom = machine.devices.list.iter().any(|device| matches!(device.kind, DeviceKind::Cdrom(Some(_))));
+    let Boot::Firmware { firmware } = &mut machine.boot else { return };
+    if !has_cdrom || firmware.uefi_vars.is_none() || machine.is_incoming {
+        return;
+    }
+    match starts_with_zeros(volumes, vm).await {
+        Ok(is_blank) => firmware.has_blank_disk = is_blank,
+        Err(error) => blixard_util::warn!(vm = %vm.id, %error, "cannot read the disk, so no key is pressed for its CD"),
+    }
+}
+
+async fn starts_with_zeros(volumes: &Volumes, vm: &Vm) -> Result<bool, VolumeError> {
+    let volume = volumes.locate(&vm.disk())?;
+    let mut start = vec![0; DISK_START_BYTES];
+    volumes.driver(&volume).read(&volume, None).await?.read_at(0, &mut start).await?;
+    Ok(start.iter().all(|byte| *byte == 0))
 }
 
 async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage, HypervisorError> {

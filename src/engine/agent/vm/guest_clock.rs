@@ -3,17 +3,26 @@
 use blixard_engine::Engine;
 use blixard_engine_hypervisor::Instance;
 use blixard_engine_state::VmId;
+use blixard_guest::any_agent::AnyAgent;
 use std::time::Duration;
+use tokio::time::timeout;
 
 const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// It takes several round trips on a new connection, and also writes the hardware clock.
+const QEMU_GA_TIMEOUT: Duration = Duration::from_secs(10);
 /// A smaller error is left alone.
 const TOLERANCE_MS: u64 = 10;
 /// Linux slews by half a millisecond per second, so a larger error would take more than half an hour.
 const SLEW_MS_MAX: u64 = 1_000;
 
 pub(super) async fn set(engine: &Engine, vm: VmId, instance: &dyn Instance) {
+    let Ok(Ok(agent)) = timeout(SET_CLOCK_TIMEOUT, instance.any_agent()).await else { return };
+    let limit = if matches!(agent, AnyAgent::QemuGa(_)) { QEMU_GA_TIMEOUT } else { SET_CLOCK_TIMEOUT };
     let Ok(now) = engine.clock().skew() else { return };
-    send(vm, instance, &format!("clock {}", now.wall_ms)).await;
+    let result = timeout(limit, agent.set_clock(now.wall_ms)).await;
+    if !matches!(result, Ok(Ok(()))) {
+        blixard_util::debug!(%vm, ?result, "cannot set the guest's clock");
+    }
 }
 
 /// `guest_ms` is from an answer that has just arrived, `round_trip` after its request.
@@ -43,7 +52,7 @@ async fn send(vm: VmId, instance: &dyn Instance, verb: &str) {
         let guest = instance.guest().await.map_err(|error| error.to_string())?;
         guest.write_ctl(verb).await.map_err(|error| error.to_string())
     };
-    let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
+    let result = timeout(SET_CLOCK_TIMEOUT, request).await;
     if let Err(error) = result.unwrap_or_else(|_| Err("the guest did not respond".to_owned())) {
         blixard_util::debug!(%vm, error, "cannot set the guest's clock");
     }

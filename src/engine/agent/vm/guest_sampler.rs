@@ -1,4 +1,5 @@
-//! Asks this node's guests how full their file systems are, and keeps the clocks of containers right.
+//! Asks this node's guests how full their file systems are, and keeps the clocks of containers right. A guest
+//! with qemu-guest-agent is also asked for its addresses.
 
 use super::guest_clock;
 use crate::AgentShared;
@@ -32,6 +33,9 @@ pub(crate) async fn run(shared: &AgentShared) -> ! {
 }
 
 pub(super) async fn sample(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) {
+    if vm.run.has_qemu_ga {
+        return sample_qemu_ga(shared, vm, instance).await;
+    }
     let asked = Instant::now();
     let measuring = async { instance.guest().await.ok()?.usage().await.ok() };
     // An older agent has no such file.
@@ -40,7 +44,25 @@ pub(super) async fn sample(shared: &AgentShared, vm: &Vm, instance: &dyn Instanc
         // Other guests have their own time service.
         guest_clock::correct(&shared.engine, vm.id, instance, usage.clock_ms, asked.elapsed()).await;
     }
-    let measured = Vec::from_iter(usage.file_systems.iter().map(file_system));
+    report_file_systems(shared, vm, &usage.file_systems).await;
+}
+
+async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) {
+    let Ok(agent) = timeout(ANSWER_TIMEOUT, instance.qemu_ga()).await else { return };
+    let macs = Vec::from_iter(vm.nics().map(|(_, nic)| nic.mac.to_string()));
+    if let Ok(Ok(addresses)) = timeout(ANSWER_TIMEOUT, agent.addresses(&macs)).await
+        && let Some(kept) = vm.guest_addresses_after(&addresses)
+    {
+        let report = VmReport::GuestAddresses(kept.to_vec());
+        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;
+    }
+    if let Ok(Ok(file_systems)) = timeout(ANSWER_TIMEOUT, agent.file_systems()).await {
+        report_file_systems(shared, vm, &file_systems).await;
+    }
+}
+
+async fn report_file_systems(shared: &AgentShared, vm: &Vm, file_systems: &[FileSystemUsage]) {
+    let measured = Vec::from_iter(file_systems.iter().map(file_system));
     if shared.engine.state().rules() >= RULES_CALLS && vm.file_systems_after(&measured).is_some() {
         let report = VmReport::FileSystems(measured);
         let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;

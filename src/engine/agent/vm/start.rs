@@ -7,7 +7,7 @@ use super::resources::{Resource, StartGuard};
 use super::teardown::{SearchScope, kill_processes, remove_record};
 use crate::record::{VmRecord, VmRecords};
 use crate::volumes::launch;
-use crate::{AgentShared, network};
+use crate::{AgentShared, network, passthrough};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{
     Boot, Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, VmProcessId,
@@ -139,6 +139,7 @@ async fn acquire(
     services.transpose().and(prepared)?;
     machine.devices = shared.hypervisor.tune(machine.devices).await?;
     launch::prepare_uefi(&shared.volumes, &vm, &mut machine).boxed().await?;
+    boot::detect_blank_disk(&shared.volumes, &vm, &mut machine).boxed().await;
     if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
         machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
     }
@@ -164,6 +165,9 @@ pub(super) fn plan(
         vm: vm.id.0,
         generation: vm.generation,
         uuid: vm.uuid(state),
+        generation_id: vm.generation_id(state),
+        has_qemu_ga_port: vm.has_foreign_guest_devices(),
+        is_windows: vm.effective_spec().is_windows(),
         cpus: vm.effective_spec().cpus,
         memory_bytes: vm.effective_spec().memory_bytes,
         boot: Boot::default(),
@@ -259,6 +263,7 @@ pub(super) async fn prepare_device(
             .map_err(io_failed("its cloud-init seed")),
         Backend::Iso(path) => Ok(DeviceKind::Cdrom(path)),
         Backend::Display => Ok(DeviceKind::Display),
+        Backend::Hostdev(name) => passthrough::prepare(shared, &name, machine).await,
         Backend::Tpm => {
             let volume =
                 shared.volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;

@@ -112,7 +112,7 @@ impl Mover<'_> {
         }
         // Older rules do not record the pause.
         if (was_paused || self.moving.phase == MovePhase::Switched)
-            && self.vm.run.guest_ready
+            && self.vm.run.has_any_agent()
             && let Some(instance) = instance
             && instance.vcpu_state().await == Ok(VcpuState::Running)
         {

@@ -17,6 +17,10 @@ pub(super) const MACHINE_ALIAS: &str = "q35";
 /// The limit on TCG's translation cache. The default of up to 1 GiB would not fit in the VM's cgroup.
 pub const TCG_CACHE_MIB: u64 = 128;
 
+/// The Hyper-V features that need nothing but KVM on the host, so that they do not limit migration (QEMU's
+/// docs/system/i386/hyperv.rst). Running guests depend on them, so a change takes a new layout.
+const HYPER_V: &str = "hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-time=on,hv-vpindex=on,hv-synic=on,hv-stimer=on";
+
 /// The arguments after the program name. Files are given as descriptors or relative to the run directory, because the
 /// process may lack access to the parent directories.
 pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option<&str>) -> Vec<String> {
@@ -25,7 +29,9 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option
     args.add("-uuid", spec.uuid.clone());
     let padding_bytes = spec.cpu.as_ref().map_or(0, |cpu| cpu.memory_padding_bytes);
     let bytes = spec.memory_bytes.saturating_add(padding_bytes);
-    args.base(accelerator, bytes, spec.cpus, cpu);
+    let is_enlightened = spec.is_windows && accelerator == Accelerator::Kvm;
+    let enlightened = is_enlightened.then(|| format!("{},{HYPER_V}", cpu.unwrap_or(host_model(accelerator))));
+    args.base(accelerator, bytes, spec.cpus, enlightened.as_deref().or(cpu));
     if spec.template.is_some() {
         let path = format!("/proc/self/fd/{}", devices::template_fd(spec));
         args.add("-object", format!("memory-backend-file,id={MAIN_BLOCK},size={bytes},share=off,mem-path={path}"));
@@ -37,6 +43,9 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator, cpu: Option
         args.flag("-S");
     }
     args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &devices::machine_properties(spec));
+    if spec.is_windows {
+        args.windows_clock(accelerator);
+    }
     // QEMU stays alive after a power-off or panic, so that the daemon can query the reason later. A reset reboots.
     args.add("-action", "reboot=reset,shutdown=pause,panic=pause");
     args.boot(spec, accelerator);
@@ -123,6 +132,14 @@ impl ArgList {
         self.add("-machine", format!("{},vmport=off,graphics=off,usb=off,smm=off,{properties}", escape(machine_type)))
     }
 
+    /// Windows keeps local time in the RTC, and counts its ticks. It would prefer the HPET, which is slow in a VM.
+    fn windows_clock(&mut self, accelerator: Accelerator) {
+        self.add("-rtc", "base=localtime,driftfix=slew").add("-machine", "hpet=off");
+        if accelerator == Accelerator::Kvm {
+            self.add("-global", "kvm-pit.lost_tick_policy=discard");
+        }
+    }
+
     fn boot(&mut self, spec: &LaunchSpec, accelerator: Accelerator) -> &mut ArgList {
         match &spec.boot {
             Boot::Kernel(boot) => {
@@ -185,7 +202,7 @@ mod tests {
     use crate::{Address, BlockSource, Device, DeviceKind, Devices, FirmwareBoot, FirstLayout, Nic, Qcow2Chain};
 
     fn visible_hardware(title: &str, spec: &LaunchSpec) -> String {
-        let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global"];
+        let visible = ["-machine", "-cpu", "-smp", "-smbios", "-boot", "-serial", "-device", "-global", "-rtc"];
         let is_visible = |property: &&str| !["error=", "interval="].iter().any(|end| property.contains(end));
         let mut text = format!("# {title}\n");
         for pair in arguments(spec, Accelerator::Kvm, None).windows(2).filter(|pair| visible.contains(&&*pair[0])) {
@@ -260,6 +277,18 @@ mod tests {
         spec.devices.list = vec![drive(0), drive(1)];
         let text = visible_hardware("USB drives", &spec);
         assert!(text == include_str!("devices/layout-2.txt"), "{text}");
+    }
+
+    #[test]
+    fn layout_3_is_frozen() {
+        let mut spec =
+            LaunchSpec { cpus: 1, generation_id: Some("GUID".into()), is_windows: true, ..Default::default() };
+        spec.boot = Boot::Firmware { firmware: FirmwareBoot::default() };
+        spec.devices.layout = 3;
+        spec.has_qemu_ga_port = true;
+        let text = visible_hardware("Windows", &spec);
+        assert!(text == include_str!("devices/layout-3.txt"), "{text}");
+        assert!(!arguments(&spec, Accelerator::Tcg, None).join(" ").contains("hv-"));
     }
 
     #[test]

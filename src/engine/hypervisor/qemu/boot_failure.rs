@@ -1,14 +1,17 @@
 //! Detection of an unbootable disk. Firmware reports it only on the serial console, and then waits for ever.
+//! The same output shows when a CD-ROM asks for a key.
 
 use super::files;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
+use crate::{Console, LaunchSpec};
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::sync::mpsc;
 
 /// How much output after a reset is searched, in bytes. Later output comes from an operating system.
 const WINDOW_BYTES: u64 = 16 << 10;
@@ -24,6 +27,15 @@ const BIOS_STARTED_DISK: &str = "Booting from Hard Disk...";
 /// OVMF falls back to its shell, or prints a message if it was built without one.
 const UEFI_GAVE_UP: [&str; 2] = ["\"EFI Internal Shell\" from Fv(", "BdsDxe: No bootable option or device was found"];
 
+/// The loader on a Windows CD prints this, and then a dot now and then. After a few seconds it returns to the firmware.
+const KEY_PROMPT: &str = "Press any key to boot from CD or DVD";
+/// With more output than this after the prompt, the loader has gone on.
+const AFTER_PROMPT_BYTES_MAX: usize = 64;
+/// Unlike Enter or Escape, a letter confirms nothing if it arrives late.
+const ANY_KEY: &[u8] = b"x";
+/// How OVMF reports a loader that has given up waiting, wherever that showed its prompt.
+const UEFI_TIMED_OUT: &str = ": Time out";
+
 /// The boot progress that the console output since the last reset shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BootProgress {
@@ -31,12 +43,20 @@ enum BootProgress {
     Booting,
     /// SeaBIOS started the disk's boot sector, which has printed nothing.
     InBootSector,
+    /// A CD-ROM is waiting for a key.
+    AtPrompt,
     /// The firmware found nothing to boot.
     Failed(&'static str),
 }
 
 fn progress(output: &str) -> BootProgress {
-    if output.contains(BIOS_GAVE_UP) {
+    if let Some((_, after)) = output.rsplit_once(KEY_PROMPT) {
+        // Even after a missed prompt the VM has something to boot, and its user can do that on its display.
+        let is_waiting = after.len() <= AFTER_PROMPT_BYTES_MAX && !after.contains("BdsDxe");
+        if is_waiting { BootProgress::AtPrompt } else { BootProgress::Booting }
+    } else if output.contains(UEFI_TIMED_OUT) {
+        BootProgress::Booting
+    } else if output.contains(BIOS_GAVE_UP) {
         BootProgress::Failed(
             "no bootable device: the BIOS found no boot loader on the disk or a CD-ROM; \
              if the image needs UEFI, set firmware=uefi",
@@ -62,12 +82,16 @@ pub(super) struct BootWatch {
     log: PathBuf,
     /// Signals that the log has grown.
     output: broadcast::Receiver<Bytes>,
+    input: mpsc::Sender<Bytes>,
     monitor: Arc<Monitor>,
+    had_blank_disk: bool,
 }
 
 impl BootWatch {
-    pub(super) fn new(run_dir: &Path, output: broadcast::Receiver<Bytes>, monitor: Arc<Monitor>) -> BootWatch {
-        BootWatch { log: run_dir.join(files::CONSOLE_LOG), output, monitor }
+    pub(super) fn new(spec: &LaunchSpec, console: Console, monitor: Arc<Monitor>) -> BootWatch {
+        let Console { output, input } = console;
+        let had_blank_disk = spec.boot.firmware().is_some_and(|firmware| firmware.has_blank_disk);
+        BootWatch { log: spec.run_dir.join(files::CONSOLE_LOG), output, input, monitor, had_blank_disk }
     }
 
     /// Resolves with the error message when a boot fails. It never resolves for a guest that boots.
@@ -93,6 +117,10 @@ impl BootWatch {
             let may_be_stuck = match progress(&String::from_utf8_lossy(&output)) {
                 BootProgress::Failed(message) => return Some(message),
                 _ if output.len() as u64 >= WINDOW_BYTES => return None,
+                BootProgress::AtPrompt => {
+                    self.press_key_if_blank().await;
+                    false
+                }
                 progress => progress == BootProgress::InBootSector,
             };
             tokio::select! {
@@ -101,6 +129,17 @@ impl BootWatch {
                     return None;
                 },
             }
+        }
+    }
+
+    /// An installer reboots with its CD still in the drive, and must then not start again.
+    async fn press_key_if_blank(&self) {
+        if !self.had_blank_disk {
+            return;
+        }
+        let Ok(drives) = self.monitor.execute(qmp::QueryBlockstats {}).await else { return };
+        if drives.iter().all(|drive| drive.stats.wr_bytes == 0) {
+            let _guest_reads_no_input = self.input.try_send(Bytes::from_static(ANY_KEY));
         }
     }
 
@@ -155,5 +194,15 @@ mod tests {
         assert_eq!(progress(skipped), BootProgress::Booting);
         let shell = format!("{skipped}BdsDxe: loading Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)\r\n");
         assert!(matches!(progress(&shell), BootProgress::Failed(_)));
+    }
+
+    #[test]
+    fn a_missed_prompt_is_no_failure() {
+        let prompt = "BdsDxe: starting Boot0001\r\nPress any key to boot from CD or DVD..";
+        assert_eq!(progress(prompt), BootProgress::AtPrompt);
+        let timeout = "BdsDxe: failed to start Boot0001 \"UEFI QEMU DVD-ROM\": Time out\r\n";
+        let shell = "BdsDxe: loading Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)\r\n";
+        assert_eq!(progress(&format!("{prompt}{timeout}{shell}")), BootProgress::Booting);
+        assert_eq!(progress(&format!("{timeout}{shell}")), BootProgress::Booting);
     }
 }

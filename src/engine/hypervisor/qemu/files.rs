@@ -54,6 +54,8 @@ pub(super) const OLDER_JOURNAL: &str = "console.journal.old";
 pub(super) const EARLIER_CONSOLE_LOG: &str = "console.earlier";
 pub(super) const EARLIER_TIMES: &str = "console.earlier.times";
 pub(super) const CHANNEL: &str = "channel";
+/// The socket of qemu-guest-agent's port, which QEMU creates. It is also the id of the port and of its chardev.
+pub(super) const QEMU_GA: &str = "qemu-ga";
 /// The prefix of the numbered sockets for jobs that exec in the VM.
 pub(super) const EXEC_SOCKET: &str = "visit";
 /// The NBD server of an incoming migration. The name exists only until the daemon has connected.

@@ -21,8 +21,8 @@ const FAILURE_DELAY: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct GuestChannel {
     guest: watch::Receiver<Option<Arc<GuestClient>>>,
-    /// How often the guest has reset while its agent was connected.
-    resets: watch::Receiver<u32>,
+    /// How often the guest has reset after an agent had answered. A reset may count once for each agent.
+    resets: watch::Sender<u32>,
     reset: Arc<Notify>,
     start: Arc<Notify>,
     pub(super) task: LinkedTask,
@@ -32,7 +32,8 @@ impl GuestChannel {
     /// Connects through the socket in this run directory, once [`GuestChannel::start`] is notified.
     pub(super) fn new(dir: OwnedFd) -> GuestChannel {
         let (current, guest) = watch::channel(None);
-        let (reset_count, resets) = watch::channel(0);
+        let resets = watch::Sender::new(0);
+        let reset_count = resets.clone();
         let reset = Arc::new(Notify::new());
         let reset_signal = reset.clone();
         let start = Arc::new(Notify::new());
@@ -85,12 +86,21 @@ impl GuestChannel {
 
     /// Resolves with the reset count once it exceeds `seen`.
     pub(super) async fn wait_for_reset(&self, seen: u32) -> u32 {
-        let counted = self.resets.clone().wait_for(|count| *count > seen).await.map(|count| *count);
+        let counted = self.resets.subscribe().wait_for(|count| *count > seen).await.map(|count| *count);
         match counted {
             Ok(count) => count,
-            // The channel is closed, so the VM is about to exit.
+            // It cannot fail, because the sender is a field.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    pub(super) fn reset_count(&self) -> watch::Sender<u32> {
+        self.resets.clone()
+    }
+
+    /// It holds a value while the guest agent is connected.
+    pub(super) fn connection(&self) -> watch::Receiver<Option<Arc<GuestClient>>> {
+        self.guest.clone()
     }
 
     /// Whether the guest agent is connected.

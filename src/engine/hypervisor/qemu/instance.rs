@@ -5,6 +5,7 @@ use super::console::SerialConsole;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
 use super::hot_plug::LiveDevices;
+use super::qemu_ga_port::QemuGaPort;
 use super::qmp::{self, Monitor, QmpEvent, RunState};
 use super::screen::QemuScreen;
 use super::{disk_chain, disk_merge, disk_move, migration, stats, stderr, write_fault};
@@ -18,6 +19,7 @@ use async_trait::async_trait;
 use blixard_engine_host::net::Port;
 use blixard_engine_host::process::Process;
 use blixard_guest::client::GuestClient;
+use blixard_guest::qemu_ga::QemuGa;
 use blixard_util::task::{LinkedTask, TaskKind};
 use bytes::Bytes;
 use std::os::fd::OwnedFd;
@@ -67,6 +69,8 @@ pub(super) struct QemuInstance {
     console: Result<SerialConsole, HypervisorError>,
     stderr_trimmer: LinkedTask,
     channel: GuestChannel,
+    /// None if its hardware has no such port.
+    qemu_ga: Option<QemuGaPort>,
     killed: Arc<AtomicBool>,
     exit: watch::Receiver<Option<VmExit>>,
     watcher: LinkedTask,
@@ -90,7 +94,8 @@ impl QemuInstance {
         let (exit_sender, exit) = watch::channel(None);
         let fence = fence.map(Arc::new);
         let output = console.as_ref().ok().filter(|_| has_firmware).and_then(|line| line.open().ok());
-        let boot_watch = output.map(|console| BootWatch::new(&run_dir, console.output, monitor.clone()));
+        let boot_watch = output.map(|console| BootWatch::new(&spec, console, monitor.clone()));
+        let qemu_ga = spec.has_qemu_ga_port.then(|| QemuGaPort::new(monitor.clone(), &run_dir, &channel));
         let watching = watch_exit(
             process.clone(),
             fence.clone(),
@@ -129,6 +134,7 @@ impl QemuInstance {
             console,
             stderr_trimmer,
             channel,
+            qemu_ga,
             killed,
             exit,
             watcher,
@@ -201,6 +207,7 @@ async fn watch_exit(
                     reset.notify_waiters();
                 }
                 Ok(QmpEvent::JobChanged | QmpEvent::MigrationChanged| QmpEvent::DeviceDeleted) => {}
+                Ok(QmpEvent::PortChanged { .. }) => {}
                 // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
                     if let Some(exit) = monitor.run_state().await.ok().and_then(terminal_exit) {
@@ -326,8 +333,15 @@ impl Instance for QemuInstance {
                 Err(_) => std::future::pending().await,
             }
         };
+        let qemu_ga = async {
+            match &self.qemu_ga {
+                Some(port) => port.task.failed().await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             failure = monitor => failure,
+            failure = qemu_ga => failure,
             failure = console => failure,
             failure = self.channel.task.failed() => failure,
             failure = self.stderr_trimmer.failed() => failure,
@@ -415,6 +429,13 @@ impl Power for QemuInstance {
         if self.channel.is_ready() && self.channel.send_command("poweroff", POWEROFF_ACK_TIMEOUT).await.is_ok() {
             return Ok(());
         }
+        if let Some(agent) = self.qemu_ga.as_ref().and_then(QemuGaPort::current) {
+            match agent.power_off().await {
+                Ok(()) => return Ok(()),
+                // The shutdown may also have ended the agent. A second request does no harm.
+                Err(error) => blixard_util::debug!(%error, "pressing the power button"),
+            }
+        }
         self.monitor.execute(qmp::SystemPowerdown {}).await.map(drop)
     }
 
@@ -472,6 +493,20 @@ impl GuestLink for QemuInstance {
 
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
         self.channel.guest().await
+    }
+
+    async fn qemu_ga_ready(&self) {
+        match &self.qemu_ga {
+            Some(port) => port.ready().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn qemu_ga(&self) -> QemuGa {
+        match &self.qemu_ga {
+            Some(port) => port.connected().await,
+            None => std::future::pending().await,
+        }
     }
 
     async fn console(&self) -> Result<Console, HypervisorError> {

@@ -29,6 +29,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+/// What VFIO locks besides the guest's main memory, such as the firmware and the display's memory.
+const LOCKED_EXTRA_BYTES: u64 = 1 << 30;
+
 /// The parts of a launch that depend on the host.
 #[derive(Clone)]
 pub(super) struct Launcher {
@@ -210,6 +213,10 @@ fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe
         HypervisorError::Transient(format!("cannot link the disk in {}: {error}", run_dir.display()))
     })?;
     let mut args = open_files(spec);
+    if spec.devices.has_host_pci() {
+        let bytes = spec.memory_bytes.saturating_add(LOCKED_EXTRA_BYTES);
+        args.extend(["prlimit".to_owned(), format!("--memlock={bytes}")].map(OsString::from));
+    }
     let fenced = spec.fence.is_some();
     let mut user = if fenced { vec!["setpriv".to_owned()] } else { vec!["setsid".to_owned()] };
     if let Some((uid, gid)) = spec.run_as {

@@ -4,7 +4,7 @@
 //! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
 //! - `instance`, `stats`: a running VM; `boot_failure` detects an unbootable disk, and `write_fault` a full one
 //! - `hot_plug`, `screen`, `tpm`: its changing devices, its display, and its TPM emulator
-//! - `qmp`, `guest_channel`: the VM's sockets
+//! - `qmp`, `guest_channel`, `qemu_ga_port`: the VM's sockets
 //! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
 //! - `processes`, `files`, `sockets`: finding a VM's processes, and opening the contents of its run directory
 //! - `migration`: sends, receives, saves and loads a guest; `template` lets forks share a saved one
@@ -37,6 +37,7 @@ mod migration;
 mod network;
 mod probe;
 mod processes;
+mod qemu_ga_port;
 mod qmp;
 mod screen;
 mod sockets;

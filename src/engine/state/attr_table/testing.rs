@@ -24,6 +24,7 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
         "VM/SNAPSHOT" => vec!["dev/warm"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
         "MAC" => vec!["bc:24:11:00:0a:ff"],
+        "UUID" => vec!["1b4e28ba-2fa1-41d2-883f-0016d3cca427"],
         "LINE" | "WORDS" | "TEXT" => vec!["echo 'a b'\nc"],
         "TIME" | "INTERVAL" | "VM" => vec!["1h"],
         _ => return vec![list(doc, 1)],

@@ -266,6 +266,10 @@ fn ssh_keys(vm: &Vm) -> Verdict {
     match changes.outcome.as_deref() {
         Some("") => Ok(Progress::Reached),
         Some(error) => failed(vm, "did not get ssh-key=, which is retried", Some(error)),
+        None if vm.run.has_qemu_ga => Ok(Progress::ReachedWithWarnings(vec![format!(
+            "{} has only qemu-guest-agent, so it does not get the keys; add them in the guest",
+            vm.label()
+        )])),
         None if vm.actual == ActualState::Running && vm.has_firmware() && vm.is_ready() => Ok(Progress::Pending),
         None => {
             Ok(Progress::ReachedWithWarnings(vec![format!("{} gets the keys when its guest is ready", vm.label())]))

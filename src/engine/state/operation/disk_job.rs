@@ -175,6 +175,7 @@ impl Vm {
                 let name = name_of(id);
                 self.revert_last_boot(id, tx.state.rules());
                 self.revert_memory(id, tx.state.rules());
+                self.renew_generation_id(tx);
                 DiskJobEvent::Reverted.with(&name)
             }
             DiskJob::CloneFrom { vm, snapshot } => {

@@ -218,6 +218,7 @@ pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -
     if !restore.keeps_disk {
         vm.outdate_last_boot(tx.state.rules());
     }
+    vm.renew_generation_id(tx);
     vm.volume_is_back("restored");
     vm.operations.end(OperationKind::Restore, Ok(()));
     Ok(VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Ok(()))))

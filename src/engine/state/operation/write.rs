@@ -126,6 +126,7 @@ pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, write: &DiskWrite) -> 
         DiskWriteStatus::Done => {
             vm.operations.end(OperationKind::WriteDisk, Ok(()));
             vm.operations.last.disk_write = Some(DiskWrite::new(DiskWriteStatus::Done));
+            vm.renew_generation_id(tx);
             if tx.moment().has_volumes {
                 vm.volume.contents = Contents::Present;
                 vm.volume.found_as = None;

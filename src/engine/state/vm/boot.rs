@@ -26,7 +26,7 @@ pub(super) fn resolve_boot(images: &Images, spec: &VmSpec) -> Result<(VmSpec, Op
         DiskFormat::Qcow2 | DiskFormat::Raw => smallest_disk(image),
     };
     images.check_container_kernel(&spec.image)?;
-    let firmware = if spec.has_secure_boot() { Firmware::Uefi } else { image.firmware };
+    let firmware = if spec.has_secure_boot() || spec.is_windows() { Firmware::Uefi } else { image.firmware };
     let spec = VmSpec {
         disk_bytes: spec.disk_bytes.or(Some(default_bytes)),
         firmware: spec.firmware.or((image.format != DiskFormat::Oci).then_some(firmware)),
@@ -55,6 +55,7 @@ pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>)
         let has_default_order =
             spec.boot_order == Some(BootOrder::DiskFirst) && state.rules() >= RULES_VOLUME_LIFECYCLE;
         let attributes = [
+            ("os", spec.is_windows()),
             ("firmware", spec.firmware.is_some()),
             ("ssh-key", !spec.ssh_keys.is_empty()),
             ("tpm", spec.has_tpm()),

@@ -43,15 +43,13 @@ impl CloudInit {
 }
 
 impl Vm {
-    /// True if the guest's agent answers, cloud-init has finished and a container's entry point has started. A guest
-    /// that a revert is about to kill is not ready.
+    /// True if the guest's agent answers, cloud-init has finished and a container's entry point has started. With
+    /// only qemu-guest-agent, its answer is enough. A guest that a revert is about to kill is not ready.
     pub fn is_ready(&self) -> bool {
         let has_finished = self.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
         let has_service = matches!(self.run.service.as_deref(), None | Some(ServiceStatus::Running { .. }));
-        self.run.guest_ready
-            && has_service
-            && (!self.has_firmware() || has_finished)
-            && !self.operations.has(OperationKind::Revert)
+        let has_booted = self.run.guest_ready && has_service && (!self.has_firmware() || has_finished);
+        (has_booted || self.run.has_qemu_ga) && !self.operations.has(OperationKind::Revert)
     }
 
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.

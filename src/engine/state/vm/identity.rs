@@ -1,5 +1,7 @@
 //! The identifiers of a VM that outlast its cluster: for backups, for firmware and for cloud-init.
 
+use crate::machine::transaction::Transaction;
+use crate::rules::RULES_CALLS;
 use crate::{State, Vm, VmId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, hex};
@@ -42,12 +44,33 @@ impl Vm {
 
     /// The UUID that its firmware reports.
     pub fn uuid(&self, state: &State) -> String {
+        self.effective_spec().uuid.clone().unwrap_or_else(|| self.default_uuid(state))
+    }
+
+    fn default_uuid(&self, state: &State) -> String {
         name_based_uuid(state, &self.id.0.to_be_bytes())
+    }
+
+    /// Its VM generation ID. A guest that sees another one knows that it is a copy, or has gone back in time. None for
+    /// hardware without that device.
+    pub fn generation_id(&self, state: &State) -> Option<String> {
+        if !self.has_foreign_guest_devices() {
+            return None;
+        }
+        Some(name_based_uuid(state, format!("generation {} {}", self.identity(), self.volume.replaced_at).as_bytes()))
+    }
+
+    /// Call it when its disks have got other contents. A clone or a fork differs by its identity.
+    pub(crate) fn renew_generation_id(&mut self, tx: &Transaction<'_>) {
+        if tx.state.rules() >= RULES_CALLS {
+            // A counter would repeat its values in a cluster that was restored from a backup.
+            self.volume.replaced_at = tx.cx.now.0.max(self.volume.replaced_at.saturating_add(1));
+        }
     }
 
     /// Its cloud-init instance id. A guest that sees another one runs its first-boot steps again.
     pub fn instance_id(&self, state: &State) -> String {
-        self.instance_id.as_deref().map_or_else(|| self.uuid(state), str::to_owned)
+        self.instance_id.as_deref().map_or_else(|| self.default_uuid(state), str::to_owned)
     }
 
     pub(super) fn unique_instance_id(&self, state: &State) -> String {

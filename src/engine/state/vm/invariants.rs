@@ -110,7 +110,8 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
             "only a VM with a process has a pid",
         ),
         (!is_running || (vm.run.pid.is_some() && vm.run.started.is_some()), "a running VM has a pid and a start time"),
-        (vm.run.guest_ready <= vm.run.started.is_some(), "only a started guest is ready"),
+        (vm.run.has_any_agent() <= vm.run.started.is_some(), "only a started guest is ready"),
+        (!(vm.run.guest_ready && vm.run.has_qemu_ga), "its own agent takes the place of qemu-guest-agent"),
         (
             vm.health.as_ref().is_none_or(|health| vm.health() == Some(health.state)),
             "only a running VM with checks has a known health",

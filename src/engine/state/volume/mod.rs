@@ -49,6 +49,8 @@ pub struct Volume {
     pub last_snapshot_id: Option<SnapshotId>,
     /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
     pub last_scheduled_ms: u64,
+    /// The timestamp of its last revert, restore or write; 0 if none. See [`crate::Vm::generation_id`].
+    pub replaced_at: u64,
 }
 
 /// Identifies the authoritative copy of a VM's volume. A later one compares greater.

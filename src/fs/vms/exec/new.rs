@@ -13,7 +13,9 @@ use crate::vms::session_log;
 use blixard_engine::local::Awake;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
-use blixard_guest::Feature;
+use blixard_guest::any_agent::AnyAgent;
+use blixard_guest::session::SessionSpec;
+use blixard_guest::{Feature, qemu_ga};
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
@@ -106,10 +108,10 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vms.get(id).ok_or_else(gone)?;
     match vm.actual {
-        ActualState::Running if vm.run.guest_ready => Ok(()),
+        ActualState::Running if vm.run.has_any_agent() => Ok(()),
         ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(
             "busy: no guest agent has answered in VM {id}: it is still booting (vms/{id}/ready waits for that), or \
-             its image does not run blixard-guest"
+             its image does not run blixard-guest or qemu-guest-agent"
         ))),
         ActualState::Paused => Err(Refusal::busy(format!("busy: VM {id} is paused; resume it first"))),
         other => Err(Refusal::busy(format!("busy: VM {id} is not running (it is {other}); start it first"))),
@@ -125,23 +127,18 @@ async fn start_local(
     let mut spec = request.spec.clone();
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
-    let guest = open.server.host().guest(vm).await?;
-    if let Some(feature) = request.needs
-        && !guest.has(feature).await.map_err(|error| guest_failure(&error))?
-    {
-        return Err(agent_too_old(vm));
-    }
+    let current = open.server.state().vms.get(vm).cloned().ok_or_else(gone)?;
+    let (guest, class) = if current.run.has_qemu_ga {
+        check_fits_qemu_ga(&current, &spec)?;
+        (AnyAgent::QemuGa(open.server.host().qemu_ga(vm).await), Class::Command)
+    } else {
+        own_agent(open, vm, request).await?
+    };
     if let Some(number) = &mut spec.share {
         let share = open.server.extension::<ExecSessions>()?.get(vm, *number, &open.caller.user);
-        *number = share.ok_or_else(|| Refusal::not_found("the session of share= was not found"))?.command.number();
+        let in_guest = share.and_then(|share| share.command.number());
+        *number = in_guest.ok_or_else(|| Refusal::not_found("the session of share= was not found"))?;
     }
-    let class = if !request.is_connection() {
-        Class::Command
-    } else if guest.has(Feature::Connections).await.map_err(|error| guest_failure(&error))? {
-        Class::Connection
-    } else {
-        Class::OldConnection
-    };
     let slot = open.server.extension::<ExecSessions>()?.reserve(vm, class)?;
     let (command, lease) = guest.start_session(&spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),
@@ -160,6 +157,39 @@ async fn start_local(
     let session =
         HostExecSession::spawn(open.clone(), request, command, lease, |session| (slot.publish(session), awake));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
+}
+
+/// Blixard's own agent, if it can serve the request, and how it counts the session.
+async fn own_agent(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(AnyAgent, Class), Refusal> {
+    let guest = open.server.host().guest(vm).await?;
+    if let Some(feature) = request.needs
+        && !guest.has(feature).await.map_err(|error| guest_failure(&error))?
+    {
+        return Err(agent_too_old(vm));
+    }
+    let class = if !request.is_connection() {
+        Class::Command
+    } else if guest.has(Feature::Connections).await.map_err(|error| guest_failure(&error))? {
+        Class::Connection
+    } else {
+        Class::OldConnection
+    };
+    Ok((AnyAgent::Own(guest), class))
+}
+
+fn check_fits_qemu_ga(vm: &Vm, spec: &SessionSpec) -> Result<(), Refusal> {
+    let needs_unix = spec.cwd.is_some() || !spec.env.is_empty();
+    let part = match qemu_ga::unsupported_part(spec) {
+        Some(part) => part,
+        None if needs_unix && vm.effective_spec().is_windows() => "env= or cwd= on Windows",
+        None => return Ok(()),
+    };
+    let message = format!(
+        "{part} is not supported in VM {}, which has only qemu-guest-agent; run a plain command with 'exec', or use \
+         the console or the network",
+        vm.id
+    );
+    Err(Refusal::new(Code::Unsupported, message))
 }
 
 async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Started), Refusal> {

@@ -3,7 +3,7 @@
 use super::request::{ExecRequest, InputMode};
 use crate::core::handles::OpenContext;
 use blixard_engine_state::{AccessTarget, Permission, VmId};
-use blixard_guest::client::{GuestCommandHandle, SessionLease};
+use blixard_guest::any_agent::{AnyCommand, AnyLease};
 use blixard_guest::exec_protocol::GuestExitReason;
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Refusal};
@@ -48,7 +48,7 @@ pub(super) struct Cursor {
 
 pub(super) struct HostExecSession {
     user: String,
-    pub(super) command: GuestCommandHandle,
+    pub(super) command: AnyCommand,
     pub(super) input_mode: InputMode,
     pub(super) has_terminal: bool,
     /// None after the end of the input.
@@ -120,8 +120,8 @@ impl HostExecSession {
     pub(super) fn spawn<G: Send + 'static>(
         open: OpenContext,
         request: &ExecRequest,
-        command: GuestCommandHandle,
-        lease: SessionLease,
+        command: AnyCommand,
+        lease: AnyLease,
         publish: impl FnOnce(Arc<HostExecSession>) -> G,
     ) -> SessionRef {
         let (sender, queue) = mpsc::channel(QUEUED_WRITES_MAX);

@@ -258,6 +258,21 @@ mod soak {
     }
 
     #[test]
+    fn a_uefi_cd_gets_its_key_only_while_the_disk_is_blank() {
+        run(local, 1, "windows");
+    }
+
+    #[test]
+    fn qemu_ga_serves_a_guest_without_our_agent() {
+        run(with_own_images, 2, "appliance qemu-ga");
+    }
+
+    #[test]
+    fn qemu_ga_freezes_for_backups_and_never_stays_frozen() {
+        run(with_own_images, 2, "appliance qemu-ga-freeze");
+    }
+
+    #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
     }
@@ -377,6 +392,12 @@ mod soak {
         #[test]
         fn saved_memory_survives_faults_or_says_why() {
             run(local, 1, "suspend-faults");
+        }
+
+        #[test]
+        fn a_fork_keeps_its_address_under_each_network_manager() {
+            assert!(std::env::var_os("BLIXARD_MANAGERS").is_some(), "run ./soak memory, which builds the image");
+            run(local, 1, "network-managers");
         }
 
         #[test]

@@ -30,7 +30,7 @@ fn a_vm_gets_the_latest_hardware_at_the_start_after_it_is_set() {
 
     node.write("vms/1/ctl", "set hardware=latest\n").unwrap();
     assert_eq!(node.value("vms/1/status", "hardware").unwrap(), "0");
-    assert_eq!(node.value("vms/1/status", "next-start").unwrap(), "hardware=2");
+    assert_eq!(node.value("vms/1/status", "next-start").unwrap(), "hardware=3");
     assert_eq!(stat(&node, "guest-memory"), None);
 
     for (verb, state) in [("stop\n", "stopped"), ("start\n", "running")] {

@@ -1,13 +1,51 @@
 //! The actor's interaction with the guest agent: readiness, resets and setting the clock.
 
+use super::owned::OwnedVm;
 use super::{VmActor, sleep_until, with_timeout};
 use crate::vm::decide::grace_ms;
 use crate::vm::guest_clock;
-use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::{Vm, VmReport};
+use blixard_engine_hypervisor::{HypervisorError, Instance, VcpuState};
+use blixard_engine_state::{ActualState, Vm, VmReport};
+use std::pin::Pin;
 use std::time::Duration;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The agent that has answered.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Answer {
+    Own,
+    QemuGa,
+}
+
+/// Waits for an answer that the actor has yet to act on. After qemu-guest-agent's, it still waits for Blixard's own.
+pub(super) fn next_answer(
+    owned: &OwnedVm,
+    vm: &Vm,
+) -> Option<Pin<Box<impl Future<Output = Result<Answer, HypervisorError>> + use<>>>> {
+    let is_resumed = vm.run.resumed.is_some();
+    let is_unreported = owned.generation == vm.generation
+        && !vm.run.guest_ready
+        && vm.run.pid.is_some()
+        && (!is_resumed || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
+    let needs_resend = owned.needs_power_down_resend();
+    if owned.guest_lost || !(is_unreported || needs_resend) {
+        return None;
+    }
+    let awaits_qemu_ga = !is_resumed && (needs_resend || !vm.run.has_qemu_ga);
+    let instance = owned.instance.clone();
+    Some(Box::pin(async move {
+        if is_resumed && !needs_resend {
+            // The agent may have died before the save, so `refresh_guest` waits for it, with a deadline.
+            return Ok(Answer::Own);
+        }
+        tokio::select! {
+            biased;
+            ready = instance.guest_ready() => ready.map(|()| Answer::Own),
+            () = instance.qemu_ga_ready(), if awaits_qemu_ga => Ok(Answer::QemuGa),
+        }
+    }))
+}
 
 impl VmActor {
     /// Handles a guest reboot, which loses any pending power-off request.
@@ -20,18 +58,26 @@ impl VmActor {
         }
     }
 
-    pub(super) async fn on_guest_ready(&mut self, vm: &Vm, ready: Result<(), HypervisorError>) -> Result<(), String> {
+    pub(super) async fn on_guest_ready(
+        &mut self,
+        vm: &Vm,
+        ready: Result<Answer, HypervisorError>,
+    ) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
-        if ready.is_err() {
+        let Ok(answer) = ready else {
             // Either the VM is exiting or the guest broke its channel. In both cases, stop reading it.
             owned.guest_lost = true;
             return Ok(());
-        }
+        };
         let (generation, instance) = (owned.generation, owned.instance.clone());
         let (deadline, grace) = (owned.deadline, owned.grace_ms);
         let needs_resend = owned.needs_power_down_resend();
         owned.power_down_received |= needs_resend;
-        if let Some(resumed) = &vm.run.resumed {
+        if answer == Answer::QemuGa {
+            if !needs_resend {
+                self.set_clock(&*instance).await;
+            }
+        } else if let Some(resumed) = &vm.run.resumed {
             if !needs_resend {
                 return self.refresh_guest(vm, resumed, &*instance).await;
             }
@@ -47,7 +93,8 @@ impl VmActor {
                 let _retried = tokio::time::timeout(MOUNT_TIMEOUT, mount).await;
             }
         }
-        self.report(generation, VmReport::GuestReady).await?;
+        let report = if answer == Answer::Own { VmReport::GuestReady } else { VmReport::QemuGaReady };
+        self.report(generation, report).await?;
         if !needs_resend {
             return Ok(());
         }

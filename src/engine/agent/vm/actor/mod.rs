@@ -23,7 +23,7 @@ mod write_fault;
 
 use super::decide::{Observed, ObservedVm, TapState, VmStep, decide};
 use crate::{AgentShared, network};
-use blixard_engine_hypervisor::{HypervisorError, Instance, VcpuState, VmExit};
+use blixard_engine_hypervisor::{HypervisorError, Instance, VmExit};
 use blixard_engine_state::{ActualState, State, Vm, VmId, VmReport};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -204,20 +204,10 @@ impl VmActor {
         });
         let (exit, ready, reset, deadline) = match &self.owned {
             Some(owned) => {
-                let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
-                let is_resumed = vm.run.resumed.is_some();
-                let unreported = owned.generation == vm.generation
-                    && !vm.run.guest_ready
-                    && vm.run.pid.is_some()
-                    && (!is_resumed || owned.running == VcpuState::Running && vm.actual == ActualState::Running);
-                let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
-                // The agent may have died before the save, so `refresh_guest` waits for it, with a deadline.
-                let needs_refresh = is_resumed && !owned.needs_power_down_resend();
+                let watched = owned.instance.clone();
                 (
                     Some(async move { watched.exited().await }),
-                    await_ready.then(|| {
-                        Box::pin(async move { if needs_refresh { Ok(()) } else { ready_instance.guest_ready().await } })
-                    }),
+                    guest::next_answer(owned, vm),
                     owned.reset_or_failure(),
                     owned.deadline.filter(|_| owned.is_stopping()),
                 )

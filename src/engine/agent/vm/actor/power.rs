@@ -21,7 +21,8 @@ impl VmActor {
         owned.grace_ms = grace;
         owned.deadline = Instant::now().checked_add(Duration::from_millis(grace));
         owned.stop_phase = StopPhase::PowerDown;
-        owned.power_down_received = owned.instance.guest_ready().now_or_never().is_some();
+        owned.power_down_received = owned.instance.guest_ready().now_or_never().is_some()
+            || owned.instance.qemu_ga_ready().now_or_never().is_some();
         let (instance, watched) = (owned.instance.clone(), owned.instance.clone());
         let (deadline, id) = (owned.deadline, self.id);
         let request = async {

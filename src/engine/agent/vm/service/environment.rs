@@ -55,15 +55,26 @@ fn placed(place: &FilePlace, contents: &[u8]) -> PlacedFile {
     PlacedFile { path: place.path.clone(), mode: place.mode, contents: contents.to_vec() }
 }
 
+fn bad_secret(vm: &Vm, reason: impl std::fmt::Display) -> Refusal {
+    Refusal::invalid(format!("invalid secret= of vm {}: {reason}; 'set secret=' removes it from the VM", vm.id))
+}
+
+/// Like [`for_exec`], for a guest that has only qemu-guest-agent.
+pub(crate) async fn for_qemu_ga(shared: &AgentShared, vm: &Vm) -> Result<Vec<(String, String)>, Refusal> {
+    let environment = Environment::of(shared, vm).await.map_err(|error| bad_secret(vm, error))?;
+    if !environment.files.is_empty() {
+        return Err(bad_secret(vm, "qemu-guest-agent can give a secret only as a variable"));
+    }
+    Ok(environment.variables)
+}
+
 /// Writes the secrets' files into a guest without a supervisor, and returns the variables for a command.
 pub(crate) async fn for_exec(
     shared: &AgentShared,
     vm: &Vm,
     guest: &GuestClient,
 ) -> Result<Vec<(String, String)>, Refusal> {
-    let environment = Environment::of(shared, vm).await.map_err(|error| {
-        Refusal::invalid(format!("invalid secret= of vm {}: {error}; 'set secret=' removes it from the VM", vm.id))
-    })?;
+    let environment = Environment::of(shared, vm).await.map_err(|error| bad_secret(vm, error))?;
     for (name, contents) in &environment.files {
         let written =
             script::run(guest, &["/bin/sh", "-c", WRITE_SECRET, SECRETS_DIR, name], contents, WRITE_TIMEOUT).await;

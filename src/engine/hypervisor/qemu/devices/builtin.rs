@@ -2,8 +2,8 @@
 
 use super::{Argument, CHANNEL_FD, plug};
 use crate::qemu::{EXEC_SLOTS, files};
-use crate::{Address, Devices};
-use blixard_guest::CHANNEL_NAME_PREFIX;
+use crate::{Address, LaunchSpec};
+use blixard_guest::{CHANNEL_NAME_PREFIX, qemu_ga};
 
 const AGENT_ADDRESS: Address = Address::Pci(1);
 const CHIPSET_ADDRESS: Address = Address::Pci(31);
@@ -12,12 +12,13 @@ pub(in crate::qemu) const BALLOON: &str = "balloon";
 /// How often a guest reports its memory use.
 const BALLOON_STATS_SECONDS: u32 = 5;
 
-pub(super) fn arguments(devices: &Devices, is_uefi: bool) -> Vec<(Address, Vec<Argument>)> {
+pub(super) fn arguments(spec: &LaunchSpec, is_uefi: bool) -> Vec<(Address, Vec<Argument>)> {
+    let devices = &spec.devices;
     let device = |slot, model: &str| (Address::Pci(slot), vec![plug(model, Address::Pci(slot))]);
     let is_free = |slot: &u8| devices.list.iter().all(|device| device.address != Address::Pci(*slot));
     // Layout 0 leaves no gap for a missing disk.
     let slots = (if devices.layout == 0 { 2 } else { 4 }..31).filter(is_free);
-    let mut list = vec![(AGENT_ADDRESS, agent_ports())];
+    let mut list = vec![(AGENT_ADDRESS, agent_ports(spec.has_qemu_ga_port))];
     list.extend(slots.zip(["pvpanic-pci", "virtio-rng-pci"]).map(|(slot, model)| device(slot, model)));
     if devices.layout > 0 {
         let stats = format!("guest-stats-polling-interval={BALLOON_STATS_SECONDS}");
@@ -39,12 +40,17 @@ pub(super) fn arguments(devices: &Devices, is_uefi: bool) -> Vec<(Address, Vec<A
     if devices.list.iter().any(|device| matches!(device.address, Address::Usb(_))) {
         list.push(device(11, "qemu-xhci,id=usb-drives"));
     }
+    if let Some(id) = &spec.generation_id {
+        // The id is not part of saved memory. QEMU gives this one to a guest that it has loaded.
+        list.push((Address::Board, vec![plug(&format!("vmgenid,guid={id}"), Address::Board)]));
+    }
     list
 }
 
-fn agent_ports() -> Vec<Argument> {
+fn agent_ports(with_qemu_ga: bool) -> Vec<Argument> {
     // Port 0 is reserved for a console.
-    let mut arguments = vec![plug(&format!("virtio-serial-pci,max_ports={}", 2 + EXEC_SLOTS), AGENT_ADDRESS)];
+    let ports = 2 + EXEC_SLOTS + usize::from(with_qemu_ga);
+    let mut arguments = vec![plug(&format!("virtio-serial-pci,max_ports={ports}"), AGENT_ADDRESS)];
     for number in 0..=EXEC_SLOTS {
         let (id, socket) = match number {
             0 => ("channel".to_owned(), format!("fd={CHANNEL_FD}")),
@@ -52,6 +58,11 @@ fn agent_ports() -> Vec<Argument> {
         };
         arguments.push(("-chardev", format!("socket,id={id},{socket},server=on,wait=off")));
         arguments.push(("-device", format!("virtserialport,chardev={id},name={CHANNEL_NAME_PREFIX}{number}")));
+    }
+    if with_qemu_ga {
+        let id = files::QEMU_GA;
+        arguments.push(("-chardev", format!("socket,id={id},path={id},server=on,wait=off")));
+        arguments.push(("-device", format!("virtserialport,id={id},chardev={id},name={}", qemu_ga::PORT_NAME)));
     }
     arguments
 }

@@ -3,6 +3,7 @@
 pub(super) mod builtin;
 pub(super) mod disk;
 pub(super) mod flash;
+mod host_pci;
 mod media;
 pub(super) mod nic;
 pub(super) mod rbd;
@@ -11,7 +12,7 @@ use super::Accelerator;
 use crate::{Address, BlockSource, Boot, Device, DeviceKind, HypervisorError, LaunchSpec};
 use std::path::Path;
 
-const LAYOUT_MAX: u8 = 2;
+const LAYOUT_MAX: u8 = 3;
 const USB_ADDRESS: Address = Address::Pci(10);
 
 pub(super) const KERNEL_FD: u32 = 3;
@@ -36,7 +37,7 @@ pub(super) fn check(spec: &LaunchSpec) -> Result<(), HypervisorError> {
 }
 
 pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Argument> {
-    let mut devices = builtin::arguments(&spec.devices, flash::uefi_vars(spec).is_some());
+    let mut devices = builtin::arguments(spec, flash::uefi_vars(spec).is_some());
     for (device, fd) in with_fds(spec) {
         let mut arguments = Vec::from_iter(read_only_file(device).map(|_| ("-add-fd", format!("fd={fd},set={fd}"))));
         arguments.extend(of_device(device, fd, accelerator, spec));
@@ -66,6 +67,8 @@ pub(super) fn of_device(device: &Device, fd: u32, accelerator: Accelerator, spec
             ("-tpmdev", "emulator,id=tpm,chardev=tpm".to_owned()),
             plug("tpm-crb,tpmdev=tpm", device.address),
         ],
+        DeviceKind::UsbController => vec![plug("qemu-xhci", device.address)],
+        DeviceKind::HostPci(functions) => host_pci::arguments(device.address, functions),
     }
 }
 
@@ -115,6 +118,8 @@ fn read_only_file(device: &Device) -> Option<&Path> {
         | DeviceKind::Nic(_)
         | DeviceKind::Volume { .. }
         | DeviceKind::Display
+        | DeviceKind::UsbController
+        | DeviceKind::HostPci(_)
         | DeviceKind::Tpm(_) => None,
     }
 }

@@ -1,8 +1,8 @@
 //! The QMP commands that the daemon sends, with the names of QEMU's schema.
 
 use super::replies::{
-    BlockInfo, BlockStats, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, Property, StatusInfo,
-    UuidInfo, VersionInfo,
+    BlockInfo, BlockStats, ChardevInfo, CpuDefinition, CpuExpansion, Done, Job, MachineInfo, MigrationInfo, Property,
+    StatusInfo, UuidInfo, VersionInfo,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,6 +36,7 @@ commands! {
     "qmp_capabilities" QmpCapabilities {} -> Done;
     "query-version" QueryVersion {} -> VersionInfo;
     "query-uuid" QueryUuid {} -> UuidInfo;
+    "query-chardev" QueryChardev {} -> Vec<ChardevInfo>;
     "query-machines" QueryMachines {} -> Vec<MachineInfo>;
     "query-cpu-definitions" QueryCpuDefinitions {} -> Vec<CpuDefinition>;
     "query-cpu-model-expansion" QueryCpuModelExpansion<'a> { r#type: &'a str, model: CpuModel<'a> } -> CpuExpansion;

@@ -72,6 +72,10 @@ pub(super) enum QmpEvent {
     /// A migration has a new status.
     MigrationChanged,
     DeviceDeleted,
+    /// The guest opened or closed the port of qemu-guest-agent. No other port has an id, and so an event.
+    PortChanged {
+        is_open: bool,
+    },
 }
 
 impl Monitor {
@@ -285,6 +289,7 @@ fn dispatch(
             Event::JobStatusChange => QmpEvent::JobChanged,
             Event::Migration => QmpEvent::MigrationChanged,
             Event::DeviceDeleted => QmpEvent::DeviceDeleted,
+            Event::VserportChange { data } => QmpEvent::PortChanged { is_open: data.open },
             Event::Shutdown { .. } | Event::Reset { .. } => return,
         };
         // Sending fails only if there are no subscribers.

@@ -27,12 +27,25 @@ pub(crate) enum Event {
     Stop,
     JobStatusChange,
     DeviceDeleted,
+    VserportChange { data: PortChange },
     Migration,
 }
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Cause {
     pub(crate) guest: bool,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct PortChange {
+    pub(crate) open: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct ChardevInfo {
+    pub(crate) label: String,
+    pub(crate) frontend_open: bool,
 }
 
 #[derive(Debug, Deserialize)]

@@ -10,14 +10,14 @@ pub use nic::{FIRST_NIC, FURTHER_NICS_MAX, NicSpec, VmNic};
 pub use plug::{DeviceChange, Plug, PlugPhase, Plugged};
 pub use verb::DeviceVerb;
 
-use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
-use crate::{ENTRY_FORMAT_MIN, Firmware, Vm};
+use crate::{CONTAINER_KERNEL, ENTRY_FORMAT_MIN, Firmware, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The layout of new VMs. `apply` uses it, so a higher one needs new rules.
-pub const LAYOUT_LATEST: u8 = 2;
+pub const LAYOUT_LATEST: u8 = 3;
 /// This many volumes with all their snapshots stay within QEMU's limit of open files.
 pub const ATTACHED_VOLUMES_MAX: usize = 16;
 
@@ -120,7 +120,7 @@ impl Devices {
         let layout = spec.hardware.unwrap_or_default();
         let nic_slot = if layout == 0 && vm.is_diskless() { 2 } else { 3 };
         let pci = |slot, kind| Device { address: Address::Pci(slot), kind };
-        let is_sata = spec.disk_bus == Some(DiskBus::Sata);
+        let is_sata = spec.disk_bus() == DiskBus::Sata;
         let iso = vm.own_iso(spec);
         let media = u8::from(iso.is_some()) + u8::from(spec.cdrom.is_some());
         let drives = media.max(vm.has_iso_image().into()).max(if vm.is_active() { vm.run.cdrom_drives } else { 0 });
@@ -144,7 +144,7 @@ impl Devices {
 fn cdrom_address(vm: &Vm, port: u8) -> Address {
     let spec = vm.effective_spec();
     let layout = spec.hardware.unwrap_or_default();
-    let may_lack_virtio = vm.has_iso_image() || spec.disk_bus == Some(DiskBus::Sata);
+    let may_lack_virtio = vm.has_iso_image() || spec.disk_bus() == DiskBus::Sata || spec.is_windows();
     if layout > 0 && !may_lack_virtio {
         // Cloud kernels have no other driver.
         return Address::Scsi(port);
@@ -161,13 +161,21 @@ pub(super) fn layout_since(layout: Option<u8>) -> u8 {
     match layout {
         None => ENTRY_FORMAT_MIN,
         Some(0 | 1) => RULES_VOLUMES,
-        Some(2..) => RULES_VOLUME_LIFECYCLE,
+        Some(2) => RULES_VOLUME_LIFECYCLE,
+        Some(3..) => RULES_CALLS,
     }
 }
 
 impl Vm {
     pub fn devices(&self) -> Arc<Devices> {
         self.devices.clone().unwrap_or_else(|| Arc::new(Devices::of(self, self.mac())))
+    }
+
+    /// True if it has a port for qemu-guest-agent and a generation ID. They would only slow the boot of `tiny` and of
+    /// containers, which always run Blixard's own agent.
+    pub fn has_foreign_guest_devices(&self) -> bool {
+        let spec = self.effective_spec();
+        spec.hardware >= Some(3) && !self.is_container() && spec.image != CONTAINER_KERNEL
     }
 
     /// The MAC address of its first NIC. Only `set mac=` changes it.

@@ -85,7 +85,7 @@ fn inherited_spec(source: &VmSpec, saved: &VmSpec) -> VmSpec {
 fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
     let reason = match &snapshot.memory {
         Some(memory) if memory.has_agent => return Ok(memory.clone()),
-        Some(_) => "was taken without a guest agent, which a fork needs for its own addresses and random numbers",
+        Some(_) => "was taken without a guest agent that can give a fork its own addresses; clone it",
         None => "has no memory; take one with memory=yes, or clone it",
     };
     Err(Refusal::invalid(format!("invalid fork: snapshot '{}' {reason}", snapshot.name)))

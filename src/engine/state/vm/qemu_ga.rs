@@ -1,0 +1,25 @@
+//! Guests that have qemu-guest-agent in place of Blixard's own agent.
+
+use super::VmTransition;
+use crate::{EventKind, Vm};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+const ADDRESSES_MAX: usize = 16;
+
+impl Vm {
+    pub(super) fn qemu_ga_answered(&mut self) -> VmTransition {
+        if self.run.started.is_none() || self.run.has_any_agent() || !self.has_foreign_guest_devices() {
+            return VmTransition::Unchanged;
+        }
+        self.run.has_qemu_ga = true;
+        self.error = None;
+        VmTransition::Changed(EventKind::GuestReady { generation: self.generation })
+    }
+
+    /// What it would record after this report. None if that is no news.
+    pub fn guest_addresses_after(&self, reported: &[IpAddr]) -> Option<Arc<[IpAddr]>> {
+        let kept: Arc<[IpAddr]> = reported.iter().take(ADDRESSES_MAX).copied().collect();
+        (self.run.has_qemu_ga && kept != self.run.guest_addresses).then_some(kept)
+    }
+}
