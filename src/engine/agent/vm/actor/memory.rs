@@ -72,8 +72,12 @@ impl VmActor {
         if matches!(resumed.cause, ResumeCause::Fork(_)) {
             let host = vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned);
             let argv = ["/bin/sh", "-c", include_str!("../change-identity.sh"), "sh", &host];
-            script::run(&guest, &argv, &self.nic_changes(vm, resumed), REFRESH_TIMEOUT).await?;
+            let managed_cards = script::output(&guest, &argv, &self.nic_changes(vm, resumed), REFRESH_TIMEOUT).await?;
             instance.set_tap_links(true).await?;
+            if !managed_cards.is_empty() {
+                let argv = ["/bin/sh", "-c", include_str!("../connect-cards.sh")];
+                script::run(&guest, &argv, &managed_cards, REFRESH_TIMEOUT).await?;
+            }
         }
         Ok(())
     }
