@@ -13,6 +13,7 @@ pub mod fence_deadline;
 pub mod files;
 pub mod net;
 pub mod parent_thread;
+pub mod passthrough;
 pub mod process;
 pub mod sandbox;
 #[cfg(test)]

@@ -7,13 +7,17 @@ use blixard_engine::storage::blobs;
 use blixard_engine_host::Network;
 use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Address, HypervisorError, Nic};
+use blixard_engine_state::hostdev::Selector;
 use blixard_engine_state::vm::device::{self, DeviceKind, NicModel, Plug, PlugPhase, Plugged, VmNic};
-use blixard_engine_state::{DiskKey, State, Vm, VolumeId};
+use blixard_engine_state::{DiskKey, NodeId, State, Vm, VolumeId};
 use blixard_ipam::{Attachment, Pool};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Each queue of a network card takes a thread on the host, and two interrupts in the guest.
 const NIC_QUEUES_MAX: u32 = 8;
+/// The slots of the root bus for the host's PCI devices. The bridge would hide their PCIe features.
+const HOST_PCI_SLOTS: std::ops::Range<u8> = 0x11..0x19;
 
 pub(super) struct DevicePlan {
     pub(super) name: String,
@@ -34,6 +38,8 @@ pub(super) enum Backend {
     Iso(Option<PathBuf>),
     Display,
     Tpm,
+    /// With the hostdev's name.
+    Hostdev(Arc<str>),
 }
 
 pub(super) fn plan(
@@ -65,32 +71,48 @@ pub(super) fn plan(
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
     let present = vm.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present);
-    plans.extend(present.filter_map(|plug| plan_plug(state, vm, plug, &link_settings)));
+    plans.extend(present.filter_map(|plug| plan_plug(state, vm, options.node, plug, &link_settings)));
     Ok(plans)
 }
 
 pub(super) fn plan_plug(
     state: &State,
     vm: &Vm,
+    node: NodeId,
     plug: &Plug,
     link_settings: impl Fn(&Pool) -> Nic,
 ) -> Option<DevicePlan> {
     let backend = match &plug.device {
         Plugged::Volume { id, serial } => Backend::Volume { id: *id, serial: serial.to_string() },
         Plugged::Nic(nic) => tap(state, vm, plug.slot, nic, link_settings)?,
+        Plugged::Hostdev { name } => Backend::Hostdev(name.clone()),
     };
-    Some(DevicePlan { name: plug_name(plug), address: Address::Bridge(plug.slot), backend })
+    let host_pci = vm.plugs.iter().filter(|other| is_host_pci(state, node, other));
+    let address = match host_pci.zip(HOST_PCI_SLOTS).find(|(other, _)| other.slot == plug.slot) {
+        Some((_, slot)) => Address::Pci(slot),
+        None => Address::Bridge(plug.slot),
+    };
+    Some(DevicePlan { name: plug_name(plug), address, backend })
+}
+
+fn is_host_pci(state: &State, node: NodeId, plug: &Plug) -> bool {
+    let Some(name) = plug.hostdev() else { return false };
+    matches!(state.hostdevs.selector(name, node), Some(Selector::Pci(_)))
 }
 
 /// The name of a device in the VM's process.
 pub(super) fn plug_name(plug: &Plug) -> String {
-    plug.volume().map(DiskKey::Named).map_or_else(|| format!("net{}", plug.slot), device_name)
+    match plug.device {
+        Plugged::Volume { id, .. } => device_name(DiskKey::Named(id)),
+        Plugged::Nic(_) => format!("net{}", plug.slot),
+        Plugged::Hostdev { .. } => format!("hostdev{}", plug.slot),
+    }
 }
 
 fn tap(state: &State, vm: &Vm, slot: u8, card: &VmNic, link_settings: impl Fn(&Pool) -> Nic) -> Option<Backend> {
     let pool = state.ipam.pool(&card.spec.pool)?;
     let spec = vm.effective_spec();
-    let is_e1000e = spec.nic_model == Some(NicModel::E1000e);
+    let is_e1000e = spec.nic_model() == NicModel::E1000e;
     // Only the first card has the default route and name servers.
     let settings = match slot {
         0 => Nic { gateways: pool.gateway().into_iter().collect(), ..link_settings(pool) },

@@ -13,6 +13,7 @@ use blixard_engine_state::vm::device::{self, DeviceChange, Plug, PlugPhase};
 use blixard_engine_state::{ActualState, DiskKey, Vm};
 use blixard_engine_volumes::ceph::DISK;
 use blixard_guest::script;
+use blixard_ipam::Pool;
 use blixard_text::Code;
 use blixard_util::mutants::{Mutant, injected};
 use std::time::Duration;
@@ -84,7 +85,11 @@ impl LiveVm<'_> {
     async fn configure_guest(&self, is_selected: impl Fn(&Plug) -> bool) {
         let state = self.shared.engine.state();
         let line = |plug: &Plug| {
-            let Some(nic) = plug.nic() else { return Some(format!("disk {}\n", plug.name())) };
+            if plug.volume().is_some() {
+                return Some(format!("disk {}\n", plug.name()));
+            }
+            // The guest's own drivers find a device of the host.
+            let nic = plug.nic()?;
             let pool = state.ipam.pool(&nic.spec.pool)?;
             let mtu = pool.mtu().unwrap_or(blixard_ipam::ETHERNET_MTU);
             Some(format!("nic {} {}/{} {mtu}\n", nic.mac, nic.ip, pool.network().prefix()))
@@ -132,7 +137,8 @@ impl LiveVm<'_> {
     async fn prepare(&self, machine: &LaunchSpec, plug: &Plug) -> Result<Vec<Device>> {
         let LiveVm { shared, vm, .. } = *self;
         let state = shared.engine.state();
-        let plan = plan_plug(&state, vm, plug, |pool| network::link_settings(&shared.network, &state, pool));
+        let link_settings = |pool: &Pool| network::link_settings(&shared.network, &state, pool);
+        let plan = plan_plug(&state, vm, shared.options.node, plug, link_settings);
         let DevicePlan { name, address, backend } = plan.ok_or_else(|| refused("its pool is gone"))?;
         let kind = prepare_device(shared, vm, &LaunchSpec { is_incoming: false, ..machine.clone() }, backend).await?;
         if plug.nic().is_some() {

@@ -9,6 +9,7 @@ use crate::{Address, Device, DeviceKind, Devices, HotPlug, HypervisorError, Laun
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,6 +183,30 @@ impl HotPlug for LiveDevices {
             qmp::BlockdevChangeMedium { id: &drive.qdev, filename, format: "raw", read_only_mode: "read-only" };
         self.monitor.execute(insert).await.map(drop)
     }
+
+    async fn attached_usb(&self, slot: u8) -> Result<Option<String>> {
+        let prefix = usb_id(slot, "");
+        let present = self.monitor.execute(qmp::QomList { path: "/machine/peripheral" }).await?;
+        Ok(present.iter().find_map(|device| device.name.strip_prefix(&prefix)).map(str::to_owned))
+    }
+
+    async fn attach_usb(&self, slot: u8, key: &str, device: OwnedFd) -> Result<()> {
+        let fdset_id = self.monitor.add_fd(device).await?;
+        let (id, controller) = (usb_id(slot, key), slot_id(slot));
+        let usb_host = format!("usb-host,id={id},bus={controller}.0,hostdevice=/dev/fdset/{fdset_id}");
+        let added = self.run("device_add", &usb_host).await;
+        // The device has its own copy of the descriptor.
+        let _absent = self.monitor.execute(qmp::RemoveFd { fdset_id }).await;
+        added
+    }
+
+    async fn detach_usb(&self, slot: u8, key: &str) -> Result<()> {
+        self.monitor.execute(qmp::DeviceDel { id: &usb_id(slot, key) }).await.map(drop)
+    }
+}
+
+fn usb_id(slot: u8, key: &str) -> String {
+    format!("host-usb{slot}-{key}")
 }
 
 fn id_of(device: &Device) -> Option<String> {
