@@ -20,16 +20,17 @@ device ... usb=10c4:ea60 held by vms/1
 $ blixard new vms name=rival image=tiny memory=64M hostdev=zigbee > /dev/null; blixard start rival
 blixard: ...hostdev zigbee on ... is held by vm 1...
 [exit 1]
-$ blixard fork home
+$ blixard snapshot create home warm --memory
 blixard: ...it has hostdev zigbee...
 [exit 1]
 $ blixard snapshot create home before
 ...a disk that hostdev zigbee gives to home is not in the snapshot
 before
-$ blixard backup home "$SCRATCH/backups" > /dev/null
-...a disk that hostdev zigbee gives to home is not in the backup
+$ blixard backup rival "$SCRATCH/backups" > /dev/null
+...a disk that hostdev zigbee gives to rival is not in the backup
 $ blixard restore-vm "$SCRATCH/backups" --name copy > /dev/null; grep -c hostdev vms/copy/spec
 ...hostdev=zigbee is left out...
+...restored rival...
 0
 [exit 1]
 $ blixard node drain "$node"; blixard node undrain "$node"

@@ -10,6 +10,7 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "Web", "http public host cors idle reserve"),
     ("vms", "Storage", "storage volume cdrom iops bandwidth snapshot-every snapshot-keep"),
     ("vms", "Hardware", "display firmware secure-boot tpm boot-order disk-bus nic-model cpu-model hardware ejected"),
+    ("vms", "Guest system", "os uuid"),
     ("vms", "Passthrough", "hostdev"),
     ("vms", "Placement", "node ha arch labels affinity anti-affinity place priority"),
     ("vms", "Health checks", "check check-every check-timeout check-grace check-rise check-fall on-unhealthy"),

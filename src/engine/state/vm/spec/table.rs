@@ -436,8 +436,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "os",
         settable!(os, Optional(Keyword(Os::WORDS))),
-        "windows adds Hyper-V features, a clock in local time, and the defaults firmware=uefi tpm=yes display=vnc \
-         disk-bus=sata nic-model=e1000e",
+        "windows adds Hyper-V features and a clock in local time; it sets the defaults firmware=uefi tpm=yes \
+         display=vnc disk-bus=sata nic-model=e1000e",
     )
     .since(RULES_CALLS)
     .default_text("linux")
