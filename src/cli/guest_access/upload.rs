@@ -26,7 +26,7 @@ struct Source {
 pub(super) async fn upload(client: &Cluster, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
     let Source { data, archiver, name, mode } = Source::open(path, recursive).await?;
     let kind = if archiver.is_some() { "directory" } else { "file" };
-    let session = Session::start_script(client, &target.vm, UPLOAD_SCRIPT, &[&target.path, kind, &name, &mode]).await?;
+    let session = Session::start_filter(client, &target.vm, UPLOAD_SCRIPT, &[&target.path, kind, &name, &mode]).await?;
     let input = async {
         if !session.send(data).await? {
             return Ok(());

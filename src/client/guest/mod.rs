@@ -51,7 +51,7 @@ impl Vm {
     /// Creates or replaces a file in the guest, completely or not at all. An existing file keeps its owner and mode.
     pub async fn write_file(&self, path: &str, data: impl AsRef<[u8]>) -> Result<(), Error> {
         let arguments = [&script_path(path), "file", "", ""];
-        let session = Session::start_script(&self.cluster, &self.name, UPLOAD_SCRIPT, &arguments).await?;
+        let session = Session::start_filter(&self.cluster, &self.name, UPLOAD_SCRIPT, &arguments).await?;
         session.run_script(session.send_and_end(data.as_ref()), async { Ok(()) }).await.map(drop)
     }
 }

@@ -114,8 +114,24 @@ impl Session {
 
     /// Starts a shell script. Its arguments are passed as data and never parsed by the shell.
     pub async fn start_script(cluster: &Cluster, vm: &str, script: &str, args: &[&str]) -> Result<Session, Error> {
+        // Under qemu-guest-agent, a command does not start while its input is open.
+        Session::start_shell(cluster, vm, script, args, "in=none").await
+    }
+
+    /// Like [`Session::start_script`], with an input that lasts until [`Session::end_input`].
+    pub async fn start_filter(cluster: &Cluster, vm: &str, script: &str, args: &[&str]) -> Result<Session, Error> {
+        Session::start_shell(cluster, vm, script, args, "in=held").await
+    }
+
+    async fn start_shell(
+        cluster: &Cluster,
+        vm: &str,
+        script: &str,
+        args: &[&str],
+        input: &str,
+    ) -> Result<Session, Error> {
         let argv = ["/bin/sh", "-c", script, "sh"].into_iter().chain(args.iter().copied());
-        let attributes: Vec<String> = argv.map(|arg| attribute("arg", arg)).chain(["in=held".to_owned()]).collect();
+        let attributes: Vec<String> = argv.map(|arg| attribute("arg", arg)).chain([input.to_owned()]).collect();
         Session::start(cluster, vm, &attributes).await
     }
 

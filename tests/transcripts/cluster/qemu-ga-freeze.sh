@@ -11,10 +11,16 @@ $ echo snapshot name=killed >vms/app/ctl; eventually said freeze 2; lab kill bet
 $ lab start beta; cat vms/app/wait; eventually guest app 'echo >/data/written'
 running
 
-# Its guard dies with it, as under an administrator's `systemctl kill`. The next daemon thaws the guest.
-$ freezes=$(grep -ac 'appliance: freeze' $console); echo snapshot name=unguarded >vms/app/ctl; eventually said freeze $((freezes + 1))
-$ daemon=$(awk '/^PPid/ { print $2 }' /proc/$(pgrep -nf 'thaw-guard [0-9]+$')/status); grep -qa $SCRATCH/beta /proc/$daemon/cmdline && kill -KILL $(pgrep -P $daemon -f thaw-guard); lab kill beta
-$ sleep 5; lab start beta; cat vms/app/wait; eventually guest app 'echo >/data/written'; goes_on
+# QEMU is also paused then. The guard waits until the next daemon has resumed the guest.
+$ freeze_slowly() { local n=$(grep -ac 'appliance: freeze' $console); echo snapshot >vms/app/ctl && eventually said freeze $((n + 1)); }
+$ freeze_slowly; lab kill beta; echo '{"execute": "qmp_capabilities"} {"execute": "stop"}' | socat - UNIX:${console%/*}/qmp,shut-none | grep -c STOP
+1
+$ sleep 2; lab start beta; cat vms/app/wait; eventually guest app 'echo >/data/written'; goes_on
+running
+
+# The guard dies with the daemon, as under `systemctl kill`. The next daemon thaws the guest.
+$ freeze_slowly; kill -KILL $(pgrep -P $(pgrep -of "serve .*$SCRATCH/beta/") -f thaw-guard); lab kill beta
+$ sleep 8; thaws=$(grep -ac thaw $console); lab start beta; cat vms/app/wait; eventually guest app 'echo >/data/written'; goes_on; said thaw $((thaws + 1))
 running
 $ guest app 'rm /data/slow-freeze'; ctl app 'snapshot name=last'; grep frozen vms/app/snapshots/last/status
 frozen yes

@@ -5,7 +5,7 @@ b /data
 [exit 3]
 $ cat $SCRATCH/err; blixard exec -n app -- nonesuch
 oops
-qemu-guest-agent refused: ...No such file or directory...
+...No such file or directory...
 [exit 127]
 $ head -c 200000 /dev/urandom >$SCRATCH/random; blixard exec app -- cat <$SCRATCH/random | cmp - $SCRATCH/random
 $ blixard cp $SCRATCH/random app:/data/random; blixard cp app:/data/random $SCRATCH/back; cmp $SCRATCH/{random,back}
