@@ -46,4 +46,10 @@ ready
 # A reboot is noticed, and Blixard's agent takes over whenever it appears.
 $ guest app "setsid sh -c 'sleep 1; reboot -f' >/dev/null 2>&1 &"; eventually has vms/app guest-agent qemu-ga
 $ guest app 'setsid blixard-guest >/dev/null 2>&1 &'; eventually has vms/app guest-agent ''; blixard exec -t -n app -- true
+
+# It can now be forked. With Blixard's agent gone, the fork is frozen through its own port.
+$ ctl app 'snapshot name=both memory=yes'; blixard fork app/both name=copy >/dev/null
+$ blixard stop app >/dev/null; guest copy "setsid sh -c 'sleep 1; reboot -f' >/dev/null 2>&1 &"; eventually has vms/copy guest-agent qemu-ga
+$ ctl copy 'snapshot name=alone'; grep frozen vms/copy/snapshots/alone/status
+frozen yes
 $ clean_up
