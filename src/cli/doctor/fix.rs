@@ -2,7 +2,7 @@
 
 use blixard_command::failure::Failure;
 use blixard_command::output::{confirm, is_interactive, print};
-use blixard_engine_host::net::checks::Finding;
+use blixard_engine_host::net::checks::{self, Finding};
 use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -49,5 +49,7 @@ pub(super) async fn apply(findings: &[Finding], has_agreed: bool) -> Result<bool
             return Err(FixError::Failed(status));
         }
     }
+    // A reload of firewalld flushes the rules of an earlier fix for iptables.
+    checks::restore_rules().await;
     Ok(true)
 }

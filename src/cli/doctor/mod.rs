@@ -66,8 +66,11 @@ pub(super) fn run(
     show(&findings, json)?;
     if fix && runtime.block_on(fix::apply(&findings, yes)).map_err(|error| error.to_string())? {
         let mut firewalls = runtime.block_on(check_firewalls(&config));
-        for finding in firewalls.iter_mut().filter(|finding| finding.fix.is_some()) {
-            finding.remedy = Some("one of its own rules comes before the new ones; remove or narrow it".to_owned());
+        for finding in &mut firewalls {
+            let was_in_vain = finding.fix.is_some() && findings.iter().any(|before| before.fix == finding.fix);
+            if was_in_vain {
+                finding.remedy = Some("one of its own rules comes before the new ones; remove or narrow it".to_owned());
+            }
         }
         show(&firewalls, json)?;
         findings.retain(|finding| finding.check != "firewall");

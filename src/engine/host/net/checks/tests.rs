@@ -1,3 +1,5 @@
+//! The checks, on rules as iptables and nft list them.
+
 use super::rules::Table;
 use super::traffic::Host;
 use super::*;
