@@ -142,6 +142,13 @@ const TABLE: &str = "
 /backups            l   l   l   l   -
 /backups/new        rw  r   r   r   -
 /backups/*          r   r   r   r   -
+/hostdevs           l   l   l   l   -
+/hostdevs/new       rw  r   r   r   -
+/hostdevs/usb       ld  l   l   l   -
+/hostdevs/usb/ctl   rw  r   r   r   -
+/hostdevs/usb/call  rw  r   r   r   -
+/hostdevs/usb/*     r   r   r   r   -
+/hostdevs/*         r   r   r   r   -
 /volumes            l   l   l   l   -
 /volumes/new        rw  rw  r   r   -
 /volumes/events     rw  rw  rw  rw  -
@@ -236,6 +243,7 @@ async fn populated() -> Cluster {
     cluster.write_as(&cluster.caller(1003), "vms/new", "image=tiny memory=64M").await.unwrap();
     cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true at=1h").await.unwrap();
     cluster.write_as(&cluster.caller(1001), "hooks/new", "url=https://chat.example/").await.unwrap();
+    cluster.write("hostdevs/new", "name=usb node=alpha port=1-2 users=ann").await.unwrap();
     cluster.submit(confined(&[1, 4])).await;
     cluster
 }
