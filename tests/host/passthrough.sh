@@ -41,16 +41,20 @@ is_refused() {
     on alpha 'blixard kill nas'
 }
 
-the_node_lists_its_devices() {
-    truncate -s 16M "$work/nvme" "$work/stick"
+choose_devices() {
     SERVER_KERNEL_ARGUMENTS=intel_iommu=on
     # shellcheck disable=SC2054 # the commas are QEMU's
     SERVER_DEVICES=(
         -device intel-iommu,intremap=on,caching-mode=on -monitor "unix:$work/monitor,server=on,wait=off"
-        -blockdev "driver=file,node-name=nvme,filename=$work/nvme" -device pcie-root-port,id=port,chassis=1
-        -device nvme,drive=nvme,serial=disk1,bus=port
+        -blockdev "driver=file,node-name=nvme,filename=$work/nvme" -device pcie-root-port,id=slot1,chassis=1
+        -device nvme,drive=nvme,serial=disk1,bus=slot1
         -blockdev "driver=file,node-name=stick,filename=$work/stick" -device qemu-xhci -device "$STICK"
     )
+}
+
+the_node_lists_its_devices() {
+    truncate -s 16M "$work/nvme" "$work/stick"
+    choose_devices
     power_on alpha
     install_package alpha
     tar -C "$TARGET/host/generic" -c image | on alpha 'tar -C /srv -x; mv /srv/image /var/lib/blixard/images/generic'

@@ -44,6 +44,10 @@ pub(super) async fn detect_blank_disk(volumes: &Volumes, vm: &Vm, machine: &mut 
     if !has_cdrom || firmware.uefi_vars.is_none() || machine.is_incoming {
         return;
     }
+    if machine.devices.has_host_pci() {
+        // The system may be installed on a passed disk.
+        return;
+    }
     match starts_with_zeros(volumes, vm).await {
         Ok(is_blank) => firmware.has_blank_disk = is_blank,
         Err(error) => blixard_util::warn!(vm = %vm.id, %error, "cannot read the disk, so no key is pressed for its CD"),

@@ -1,4 +1,4 @@
-//! Holds the listed IOMMU groups again early in the host's boot, before udev assembles and mounts what is on their disks.
+//! Holds the listed IOMMU groups again early in a boot, before udev assembles and mounts what is on their disks.
 
 use super::pci::{self, Identity};
 use super::sysfs::{self, Root};

@@ -4,7 +4,7 @@ use super::sysfs::{self, Root};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The class and subclass of a host bridge and of a PCI bridge. They stay with the host, also in a group that is passed.
+/// The classes of a host bridge and of a PCI bridge. They stay with the host, also in a group that is passed.
 const BRIDGE_CLASSES: [&str; 2] = ["0600", "0604"];
 /// The classes that people pass to guests, by the start of their code. The first match counts.
 const CLASS_NAMES: [(&str, &str); 11] = [

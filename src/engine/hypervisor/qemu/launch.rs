@@ -28,9 +28,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What VFIO locks besides the guest's main memory, such as the firmware and the display's memory.
 const LOCKED_EXTRA_BYTES: u64 = 1 << 30;
+/// With a PCI device of the host, QEMU answers only after it has reset the device and locked all the guest's memory.
+const PCI_START_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The parts of a launch that depend on the host.
 #[derive(Clone)]
@@ -171,7 +174,8 @@ pub(super) async fn attach(
         fence => fence.flatten(),
     };
     let dir = open_run_dir(&spec.run_dir)?;
-    let monitor = Monitor::connect(connect(&dir, files::MONITOR).await?).await?;
+    let timeout = if spec.devices.has_host_pci() { PCI_START_TIMEOUT } else { qmp::RESPONSE_TIMEOUT };
+    let monitor = Monitor::connect_within(timeout, connect(&dir, files::MONITOR).await?).await?;
     if monitor.execute(qmp::QueryUuid {}).await?.uuid != spec.uuid {
         return Err(HypervisorError::Gone);
     }

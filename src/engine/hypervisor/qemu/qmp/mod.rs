@@ -79,14 +79,18 @@ pub(super) enum QmpEvent {
 }
 
 impl Monitor {
-    /// Waits for the greeting and negotiates capabilities.
     pub(super) async fn connect(stream: UnixStream) -> Result<Monitor, HypervisorError> {
+        Monitor::connect_within(RESPONSE_TIMEOUT, stream).await
+    }
+
+    /// Waits for the greeting and negotiates capabilities. The timeout applies to each.
+    pub(super) async fn connect_within(timeout: Duration, stream: UnixStream) -> Result<Monitor, HypervisorError> {
         let owned_socket = Arc::new(stream.as_fd().try_clone_to_owned().map_err(socket_error)?);
         let socket = Arc::downgrade(&owned_socket);
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
-        let greeting = tokio::time::timeout(RESPONSE_TIMEOUT, read_message(&mut reader)).await;
-        let greeting = greeting.map_err(|_| timeout_error("the connection attempt", RESPONSE_TIMEOUT))?;
+        let greeting = tokio::time::timeout(timeout, read_message(&mut reader)).await;
+        let greeting = greeting.map_err(|_| timeout_error("the connection attempt", timeout))?;
         let greeting = greeting.map_err(HypervisorError::Transient)?.ok_or(HypervisorError::Gone)?;
         if greeting.get("QMP").is_none() {
             return Err(HypervisorError::Transient(format!(
@@ -97,7 +101,7 @@ impl Monitor {
         let (events, _) = broadcast::channel(QUEUE_MAX);
         let task = QMP.link(serve(reader, writer, call_queue, events.clone(), owned_socket));
         let monitor = Monitor { calls, events, task, socket };
-        monitor.execute(QmpCapabilities {}).await?;
+        monitor.execute_within(timeout, QmpCapabilities {}).await?;
         Ok(monitor)
     }
 
