@@ -7,6 +7,7 @@ STEPS=(
     the_fix_for_ufw_outlasts_a_reload
     the_fix_for_ufw_outlasts_a_reboot
     docker_is_noticed_when_it_starts
+    a_later_rule_comes_before_the_fix
     the_fix_for_docker_serves_later_pools
     the_fix_for_firewalld_keeps_the_host_closed
     both_fixes_outlast_a_reboot
@@ -93,6 +94,11 @@ docker_is_noticed_when_it_starts() {
 }
 
 # Two namespaces stand for a guest on the host's bridge, and for a machine of that LAN.
+a_later_rule_comes_before_the_fix() {
+    on alpha 'iptables -A FORWARD -d 192.0.2.9 -j DROP'
+    eventually expect '*-d 192.0.2.9/32 -j DROP*-j blixard-FORWARD*' on alpha 'iptables -S FORWARD'
+}
+
 the_fix_for_docker_serves_later_pools() {
     on alpha 'ip link add br0 up type bridge
         number=1

@@ -40,7 +40,11 @@ impl NetworkChecks {
             self.publish(checks::summary(&scan(&needs, &rules).await));
             sleep(started.elapsed().saturating_mul(PAUSE_FACTOR)).await;
             tokio::select! {
-                () = rules.changed() => rules.settle().await,
+                () = rules.changed() => {
+                    rules.settle().await;
+                    // A rule that the administrator has appended would have no effect behind those of a fix.
+                    checks::reorder_rules().await;
+                }
                 changed = self.needs_changed(&needs) => changed?,
                 () = sleep(SCAN_INTERVAL) => {}
             }

@@ -23,7 +23,7 @@ mod watch;
 pub use finding::{Check, Finding, Level};
 pub use needs::{Needs, PoolNeeds};
 pub use ports::unavailable_ingress;
-pub use remedy::restore_rules;
+pub use remedy::{reorder_rules, restore_rules};
 pub use watch::RuleWatch;
 
 /// Makes all checks. Needs root, and a multi-threaded runtime.

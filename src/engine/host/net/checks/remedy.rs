@@ -36,15 +36,28 @@ END
 
 /// Follows `program=NAME` in a script.
 const JUMP_TO_OWN_CHAINS: &str = r#"for chain in INPUT FORWARD; do
-    if $program --wait -C $chain -j blixard-$chain 2> /dev/null; then continue; fi
-    # After the host's own rules, but before a final one that takes every packet.
-    position=$($program --wait -S $chain | sed -E '/^-A \w+ -j (DROP|REJECT)/,$d; ${/^-A \w+ -j /d}' | wc -l)
+    rules=$($program --wait -S $chain) jump="-A $chain -j blixard-$chain"
+    # After the host's own rules, also those that were added later, but before a final one that takes every packet.
+    position=$(printf '%s\n' "$rules" | grep -vxF -e "$jump" |
+        sed -E '/^-A \w+ -j (DROP|REJECT)/,$d; ${/^-A \w+ -j /d}' | wc -l)
+    if [ "$(printf '%s\n' "$rules" | sed -n $((position + 1))p)" = "$jump" ]; then continue; fi
+    $program --wait -D $chain -j blixard-$chain 2> /dev/null || [ "$1" != reorder ] || continue
     $program --wait -I $chain $position -j blixard-$chain
 done
 "#;
 
 /// Runs the scripts that `blixard doctor --fix` has left for iptables. Returns false if there are none.
 pub async fn restore_rules() -> bool {
+    run_scripts("restore").await
+}
+
+/// Moves the rules of those scripts behind any that were appended since. Otherwise it changes nothing, so two daemons
+/// on one host do not keep waking each other.
+pub async fn reorder_rules() {
+    run_scripts("reorder").await;
+}
+
+async fn run_scripts(action: &str) -> bool {
     let mut has_scripts = false;
     for program in IPTABLES {
         let script = format!("{SCRIPTS}/{program}");
@@ -52,7 +65,7 @@ pub async fn restore_rules() -> bool {
             continue;
         }
         has_scripts = true;
-        if let Err(error) = run("sh", &["-e", &script]).await {
+        if let Err(error) = run("sh", &["-e", &script, action]).await {
             blixard_util::warn!(%error, "cannot restore the rules of 'blixard doctor --fix'");
         }
     }
@@ -71,9 +84,9 @@ pub(super) fn iptables(tables: &[&Table], dropped: &BTreeSet<Traffic>, host: &Ho
         }
         script += &format!(
             "cat > {SCRIPTS}/{program} <<'END'\n\
-             # Written by 'blixard doctor --fix'. The daemon runs it at its start, and when these rules are lost.\n\
+             # Written by 'blixard doctor --fix'. The daemon runs it at its start, and when the rules change.\n\
              program={program}\n\
-             $program-restore --wait --noflush <<RULES\n{rules}COMMIT\nRULES\n\
+             [ \"$1\" = reorder ] || $program-restore --wait --noflush <<RULES\n{rules}COMMIT\nRULES\n\
              {JUMP_TO_OWN_CHAINS}\
              END\n\
              sh -e {SCRIPTS}/{program}\n"
