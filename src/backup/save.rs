@@ -106,6 +106,10 @@ pub(super) async fn save(
         is_extra: plan.is_some_and(|plan| plan.name.is_none()),
         ..Manifest::default()
     };
+    if let Some(uuid) = &vm.uuid {
+        // A restore of a lost VM creates one with another number, and Windows binds its activation to the UUID.
+        manifest.spec += &format!(" uuid={uuid}");
+    }
     let mut saved =
         Saved { backup: backup_name(label, &manifest.created), transfer: Transfer::default(), snapshot: None };
     // The cluster refuses the backup of volumes without a first disk, and says why.
@@ -141,6 +145,12 @@ async fn save_disks(
     .await?;
     if vms::snapshot_state(&vm, &snapshot) != Some(view::SnapshotState::Ready) {
         return Err(Failure::Vm(vm.disk_job_error.unwrap_or_else(|| "the backup was cancelled".to_owned())));
+    }
+    // Unlike Blixard's own agent, it runs the guest's hooks, and may be configured not to freeze.
+    if vm.guest_agent.is_some() && vm.snapshot(&snapshot).is_some_and(|snapshot| !snapshot.frozen) {
+        note(format!(
+            "warning: qemu-guest-agent did not freeze VM {id}, so the backup is like a disk after a power cut"
+        ));
     }
     if let Some(name) = vm.snapshot(&snapshot).and_then(|snapshot| snapshot.image.as_ref()) {
         // It only serves a warning, and the user may not be allowed to see the image.

@@ -209,6 +209,9 @@ pub struct Vm {
     pub uncommitted: bool,
     /// Where the cluster serves its first `http=` port.
     pub url: Option<String>,
+    /// With `os=windows` and without `uuid=`: the UUID that its firmware reports.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uuid: Option<String>,
     /// Increases with each change; verbs compare it with `version=`.
     pub version: u64,
     /// Its attached volumes.

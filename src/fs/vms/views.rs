@@ -17,6 +17,9 @@ pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
     view.identity = Some(vm.identity().to_string());
     view.instance_id = vm.boot.is_some().then(|| vm.instance_id(state));
     view.generation_id = vm.generation_id(state);
+    if vm.spec.is_windows() && vm.spec.uuid.is_none() {
+        view.uuid = Some(vm.uuid(state));
+    }
     view.next_image_sha256 = owned(system_sha256(state, vm, &vm.spec));
     view.snapshots = vm.volume.snapshots.iter().map(snapshot).collect();
     view

@@ -24,4 +24,8 @@ $ eventually grep -a 'Time out' vms/desk/log; eventually grep -a 'EFI Internal S
 $ ctl desk pause; ctl desk resume; value vms/desk state; grep -ac installing vms/desk/log
 running
 1
+
+# A lost VM returns with the UUID that it had by default.
+$ ctl desk kill; ctl desk 'set uuid='; uuid=$(jq -r .uuid vms/desk/json); blixard backup desk $SCRATCH/backups >/dev/null; blixard delete -f desk
+$ blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; has vms/desk uuid $uuid
 $ clean_up
