@@ -29,6 +29,7 @@ $ ls -lR . > /tmp/listing && grep -c '^total' /tmp/listing
 $ find . -name state -o -name new | sort
 ./backups/new
 ./hooks/new
+./hostdevs/new
 ./images/new
 ./ipam/new
 ./jobs/new
