@@ -69,6 +69,8 @@ pub(super) fn run(
         for finding in &mut firewalls {
             let was_in_vain = finding.fix.is_some() && findings.iter().any(|before| before.fix == finding.fix);
             if was_in_vain {
+                // Also a closed port, which is only a warning before: the command has not done what it was asked to.
+                finding.level = Level::Failure;
                 finding.remedy = Some("one of its own rules comes before the new ones; remove or narrow it".to_owned());
             }
         }
