@@ -5,18 +5,33 @@ use blixard_command::failure::Failure;
 use blixard_text::attrs::without_bom;
 use blixard_text::env_file::{self, EnvFile};
 
-/// The beginnings of the variables that `credentials=` may set. Others could run programs.
-const CREDENTIAL_PREFIXES: [&str; 10] = [
+/// The beginnings of the variables that `credentials=` may set. Others could run programs, as an AWS profile can, or
+/// replace the repository or its password.
+const CREDENTIAL_PREFIXES: &[&str] = &[
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
     "AWS_DEFAULT_REGION",
+    "AWS_REGION",
     "AZURE_ACCOUNT_",
+    "AZURE_CLIENT_",
+    "AZURE_TENANT_ID",
+    "AZURE_ENDPOINT_SUFFIX",
     "B2_ACCOUNT_",
     "GOOGLE_PROJECT_ID",
     "GOOGLE_APPLICATION_CREDENTIALS",
+    "GOOGLE_ACCESS_TOKEN",
     "OS_",
+    "ST_",
     "RESTIC_REST_",
+    "RESTIC_AWS_ASSUME_ROLE_",
+    "RESTIC_CACERT",
+    "RESTIC_TLS_CLIENT_CERT",
+    "RESTIC_COMPRESSION",
+    "RESTIC_PACK_SIZE",
+    "RESTIC_READ_CONCURRENCY",
+    "RESTIC_KEY_HINT",
+    "SSL_CERT_",
 ];
 
 /// The errors do not quote the text.
@@ -54,4 +69,21 @@ pub(super) fn with_older_password(restic: &Restic, text: &str) -> Option<Restic>
     let refused = restic.run("cat", &["--no-lock", "config"]).err()?;
     let older = Restic { password: Some(text.trim().to_owned()), ..restic.clone() };
     refused.stderr().contains("wrong password").then_some(older)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_set_certificates_and_tuning_but_no_program_repository_or_password() {
+        for name in ["RESTIC_CACERT", "RESTIC_TLS_CLIENT_CERT", "SSL_CERT_FILE", "RESTIC_PACK_SIZE", "ST_KEY"] {
+            assert!(parse_credentials(&format!("{name}=x\n")).unwrap().variables.contains_key(name));
+        }
+        let programs = ["RESTIC_PASSWORD_COMMAND", "AWS_PROFILE", "AWS_CONFIG_FILE", "LD_PRELOAD", "PATH"];
+        let redirections = ["RESTIC_REPOSITORY", "RESTIC_REPOSITORY_FILE", "RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE"];
+        for name in programs.iter().chain(&redirections) {
+            assert!(parse_credentials(&format!("RESTIC_CACERT=x\n{name}=x\n")).is_err(), "{name}");
+        }
+    }
 }

@@ -103,7 +103,7 @@ impl Restic {
 
     fn run_once(&self, verb: &'static str, arguments: &[&str], input: &str) -> Result<String, ResticError> {
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig=KILL", "--", "restic", verb]).args(arguments);
+        command.args(["--pdeathsig=KILL", "--", "restic", verb]).args(self.tls_options()).args(arguments);
         command.current_dir(&self.dir).envs(&self.variables).env("RESTIC_REPOSITORY", &self.repository);
         if let Some(password) = &self.password {
             command.env("RESTIC_PASSWORD", password).env_remove("RESTIC_PASSWORD_FILE");
@@ -122,6 +122,17 @@ impl Restic {
             }
             _ => Err(ResticError::Failed { verb, stderr }),
         }
+    }
+
+    /// restic reads these variables itself only from 0.16 on.
+    fn tls_options(&self) -> Vec<String> {
+        let mut options = Vec::new();
+        for (variable, option) in [("RESTIC_CACERT", "--cacert"), ("RESTIC_TLS_CLIENT_CERT", "--tls-client-cert")] {
+            if let Some(paths) = self.variables.get(variable) {
+                options.push(format!("{option}={paths}"));
+            }
+        }
+        options
     }
 
     /// Those of all plans, oldest first.

@@ -12,6 +12,21 @@ $ blixard plan run one; blixard plan set one credentials=; restic snapshots --js
 blixard: warning: credentials: line 1: the comment is part of the value...
 1
 
+# What a Mac and a NAS leave in the directory stops nothing, stays there, and is not copied.
+$ for place in $SCRATCH/one/{manifests,clusters,chunks,chunks/??}; do mkdir $place/@eaDir; echo x | tee $place/{.DS_Store,._db@1Z,Thumbs.db,@eaDir/x} >/dev/null; done
+$ foreign() { grep -c 'DS_Store\|/\._\|Thumbs\|eaDir'; }; count=$(find $SCRATCH/one | foreign); blixard plan run one; blixard plan verify one
+$ [ $(find $SCRATCH/one | foreign) = $count ]; restic ls latest | foreign; value backups/one offsite-held; fetch | wc -l
+0
+0
+3
+[exit 0 1 0 0]
+
+# Every release of restic gets the certificate.
+$ echo RESTIC_CACERT=$SCRATCH/absent.pem >$SCRATCH/tls; fetch --credentials $SCRATCH/tls
+blixard: restic snapshots failed: ...absent.pem...
+[exit 1]
+$ echo RESTIC_CACERT=$SCRATCH/alpha/data/ca/ca.pem | blixard secret set keys; blixard plan set one credentials=keys; blixard plan run one
+
 $ fetch --snapshot 0123abcd 2>/dev/null
 [exit 1]
 
@@ -45,6 +60,7 @@ $ disown; kill -KILL $!; cat backups/one/wait
 ok
 $ RESTIC_REPOSITORY=$SCRATCH/both; echo sesame | iconv -t UTF-16 | tee $SCRATCH/password | blixard secret set key
 $ blixard plan create two dir=$SCRATCH/two; blixard plan set one two offsite=$RESTIC_REPOSITORY password=key
+blixard: warning: its directory is on the same host as the disks; unless...
 $ for round in 1 2; do echo run | tee backups/{one,two}/ctl >/dev/null; cat backups/{one,two}/wait; done | xargs
 ok ok ok ok
 $ restic snapshots --json | jq length; clean_up
