@@ -197,7 +197,7 @@ pub(super) struct NodeFlags {
     /// An address to serve HTTP on, such as 127.0.0.1:5680: plain on loopback, and with TLS elsewhere
     #[arg(long, value_name = "ADDRESS:PORT")]
     http: Option<String>,
-    /// The hypervisor: qemu, or simulated, which only pretends to run VMs and jobs, including process jobs
+    /// The hypervisor: qemu; none, for a witness; or simulated, which only pretends to run VMs and all kinds of jobs
     #[arg(long, value_name = "HYPERVISOR")]
     hypervisor: Option<String>,
     /// The image directory; default: /var/lib/blixard/images

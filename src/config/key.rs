@@ -105,7 +105,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--hypervisor"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "\"qemu\" or \"simulated\"",
+        allowed: "\"qemu\", \"simulated\" or \"none\"",
         set: |config, texts| set_scalar(&mut config.hypervisor, texts, parse_hypervisor),
         get: |config| config.hypervisor.name().to_owned(),
     },

@@ -51,16 +51,19 @@ pub enum Hypervisor {
     Qemu,
     /// A simulation that runs no real VMs.
     Simulated,
+    /// The node is a witness: it votes and can hold backups, but has no VMs, volumes or jobs.
+    None,
 }
 
 impl Hypervisor {
-    const NAMES: &[&str] = &["qemu", "simulated"];
+    const NAMES: &[&str] = &["qemu", "simulated", "none"];
 
-    /// `qemu` or `simulated`.
+    /// `qemu`, `simulated` or `none`.
     pub fn name(self) -> &'static str {
         match self {
             Hypervisor::Qemu => "qemu",
             Hypervisor::Simulated => "simulated",
+            Hypervisor::None => "none",
         }
     }
 }
@@ -185,7 +188,7 @@ pub struct ConfigFlags {
     pub insecure_listen: Vec<String>,
     /// `--http ADDRESS:PORT`
     pub http: Option<String>,
-    /// `--hypervisor qemu|simulated`
+    /// `--hypervisor qemu|simulated|none`
     pub hypervisor: Option<String>,
     /// `--images DIR`
     pub images: Option<String>,

@@ -255,7 +255,8 @@ fn file_errors_have_a_location_key_and_message() {
         ("listen = ['tcp!127.0.0.1!65536']", "b.toml:1:11: listen: invalid dial string"),
         (
             "hypervisor = 'qemo'",
-            "b.toml:1:14: hypervisor: invalid hypervisor 'qemo': did you mean 'qemu'? expected one of: qemu, simulated",
+            "b.toml:1:14: hypervisor: invalid hypervisor 'qemo': did you mean 'qemu'? expected one of: qemu, \
+             simulated, none",
         ),
         ("trace = 'info'", "b.toml:1:9: trace: invalid value: found a string, expected the section [trace]"),
         ("[trace]\nlevel = 'inof'", "b.toml:2:9: trace.level: invalid level 'inof': did you mean 'info'?"),
@@ -370,7 +371,7 @@ fn errors_name_the_variable_or_flag() {
     let odd = [("BLIXARD_DATA".into(), OsString::from_vec(vec![b'/', 0xff]))];
     assert_eq!(Config::load(&options(), odd).unwrap_err().to_string(), "BLIXARD_DATA: invalid value: it is not UTF-8");
     let message = load_flags(|o| o.hypervisor = Some("kvm".into())).unwrap_err();
-    assert_eq!(message, "--hypervisor: hypervisor: invalid hypervisor 'kvm': expected one of: qemu, simulated");
+    assert_eq!(message, "--hypervisor: hypervisor: invalid hypervisor 'kvm': expected one of: qemu, simulated, none");
     let message = load_flags(|o| o.name = Some("a/b".into())).unwrap_err();
     assert!(message.starts_with("--name: name: invalid name 'a/b'"), "{message}");
 }

@@ -141,6 +141,7 @@ pub(super) fn parse_hypervisor(text: &RawValue) -> Result<Hypervisor, String> {
     match text.text.as_str() {
         "qemu" => Ok(Hypervisor::Qemu),
         "simulated" => Ok(Hypervisor::Simulated),
+        "none" => Ok(Hypervisor::None),
         other => Err(unknown("hypervisor", other, Hypervisor::NAMES).message),
     }
 }

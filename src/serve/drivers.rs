@@ -3,7 +3,7 @@
 use blixard_config::Config;
 use blixard_engine_adapters::process::ProcessAdapter;
 use blixard_engine_adapters::{Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
-use blixard_engine_host::{HostClock, HostParts};
+use blixard_engine_host::{DeadlineDir, GUEST_UID_BASE, HostClock, HostParts, HostProcesses};
 use blixard_engine_hypervisor::{Hypervisor, Qemu, Simulated};
 use blixard_engine_volumes::{DirDriver, MemoryDriver, VolumeDriver};
 use std::ops::Range;
@@ -61,6 +61,22 @@ impl HostDrivers {
                     adapters,
                     adapters_missing,
                     guest_uids,
+                }
+            }
+            blixard_config::Hypervisor::None => {
+                // The host may have run guests before. Those that remain can be stopped, and get no rights by their uid.
+                let host = HostParts {
+                    deadlines: DeadlineDir::of_host(),
+                    guest_uid_base: rustix::process::geteuid().is_root().then_some(GUEST_UID_BASE),
+                    ..HostParts::none(Arc::new(HostProcesses))
+                };
+                HostDrivers {
+                    hypervisor: Arc::new(Qemu::new(QEMU).with_fence_binary(own_executable()).disabled()),
+                    guest_uids: host.guest_uids(),
+                    host,
+                    volume_driver: Arc::new(DirDriver),
+                    adapters: Vec::new(),
+                    adapters_missing: Vec::new(),
                 }
             }
             blixard_config::Hypervisor::Simulated => {

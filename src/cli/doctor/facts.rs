@@ -9,6 +9,8 @@ pub(super) struct Facts {
     /// The errors about the configured directories.
     pub(super) path_errors: Vec<String>,
     pub(super) node: NodeState,
+    /// It has `hypervisor = "none"`.
+    pub(super) is_witness: bool,
     pub(super) qemu: Capabilities,
     /// That of the running node.
     pub(super) node_accelerator: Option<String>,

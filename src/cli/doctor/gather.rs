@@ -56,6 +56,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
     Facts {
         path_errors: path_errors.iter().flat_map(|errors| errors.iter()).map(ToString::to_string).collect(),
         node,
+        is_witness: is_witness(config),
         qemu: Qemu::new(QEMU).probe(run_as).await,
         node_accelerator: status.local.as_ref().and_then(|local| local.accelerator.clone()),
         sandbox: sandbox.run("true", &[]).await.map(drop).map_err(|error| error.to_string()),
@@ -77,6 +78,10 @@ pub(super) async fn gather(config: &Config) -> Facts {
         free_bytes: free_bytes(&config.data_dir),
         privileged: if is_root { Some(privileged(&needs(config, client.as_ref()).await).await) } else { None },
     }
+}
+
+fn is_witness(config: &Config) -> bool {
+    config.hypervisor == blixard_config::Hypervisor::None
 }
 
 /// Connects to the configured node through its Unix socket.
@@ -219,6 +224,7 @@ async fn privileged(needs: &Needs) -> Privileged {
 pub(super) async fn needs(config: &Config, client: Option<&Cluster>) -> Needs {
     let member = Member::read(&config.data_dir).ok();
     let pools = match client {
+        _ if is_witness(config) => Some(Vec::new()),
         Some(client) => client.filter_map("ipam", pool_needs).await.ok(),
         None => None,
     };

@@ -16,6 +16,22 @@ const TINY_MARKERS: [(&str, &str); 3] = [
     ("container-modules", "Docker, WireGuard, NFS and CIFS in a container's VM"),
 ];
 
+/// The checks that do not concern a witness.
+const GUEST_CHECKS: [&str; 12] = [
+    "qemu",
+    "kvm",
+    "iommu",
+    "firmware",
+    "programs",
+    "guest-agent",
+    "tiny",
+    "namespaces",
+    "privileges",
+    "cgroups",
+    "taps",
+    "nftables",
+];
+
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let mut findings = config(&facts.path_errors, facts.node);
     findings.extend([
@@ -43,6 +59,10 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             let checks = ["cgroups", "taps", "nftables", "subnets", "firewall"];
             findings.extend(checks.map(|name| Check(name).skipped("it applies only to a node that runs as root")));
         }
+    }
+    if facts.is_witness {
+        findings.retain(|finding| !GUEST_CHECKS.contains(&finding.check));
+        findings.push(Check("qemu").skipped("with hypervisor = \"none\", this node is a witness and runs no guests"));
     }
     findings
 }
@@ -75,7 +95,7 @@ fn qemu(found: &Capabilities) -> Finding {
     if found.can_run_guests() {
         return Check("qemu").ok(&found.version);
     }
-    let remedy = "on an x86-64 host: apt-get install qemu-system-x86";
+    let remedy = "on an x86-64 host: apt-get install qemu-system-x86; or for a witness, set hypervisor = \"none\"";
     Check("qemu").failure(split_remedy(&found.warnings.join(", ")).0, remedy)
 }
 

@@ -199,7 +199,7 @@ fn record_write_error(error: &std::io::Error) -> HypervisorError {
 /// Launches VMs and adopts running ones.
 #[async_trait]
 pub trait Hypervisor: Send + Sync + 'static {
-    /// `qemu` or `simulated`.
+    /// `qemu`, `simulated`, or `none` on a witness.
     fn name(&self) -> &'static str;
 
     /// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of console output of the VM with this run directory. Empty if it never

@@ -18,6 +18,7 @@ mod vms;
 use super::Agent;
 use blixard_engine_host::ServiceMode;
 use blixard_engine_state::HealthState;
+use blixard_engine_state::node::NO_HYPERVISOR;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use monitor::Monitors;
 use network::NetworkChecks;
@@ -64,7 +65,7 @@ impl Agent {
             gateway: shared.gateway.clone(),
             network,
             clock_offset: shared.meters.clock_offset.clone(),
-            can_run_guests: shared.capabilities().can_run_guests(),
+            lacks_hypervisor: !shared.capabilities().can_run_guests() && shared.hypervisor.name() != NO_HYPERVISOR,
             has_guest_uids: shared.host.guest_uid_base.is_some(),
         });
         supervise(supervisor, "vm-health", move || vms::run(monitors.clone()))?;

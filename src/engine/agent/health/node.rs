@@ -38,7 +38,8 @@ pub(super) struct NodeParts {
     pub(super) gateway: Arc<Gateway>,
     pub(super) network: Arc<NetworkChecks>,
     pub(super) clock_offset: watch::Receiver<Option<ClockOffset>>,
-    pub(super) can_run_guests: bool,
+    /// False for a witness, which is meant to have none.
+    pub(super) lacks_hypervisor: bool,
     pub(super) has_guest_uids: bool,
 }
 
@@ -94,7 +95,8 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
                     .map(|warning| (HealthState::Degraded, warning))
             }
             // Such a node still votes and runs process jobs.
-            NodePart::Hypervisor => (!parts.can_run_guests)
+            NodePart::Hypervisor => parts
+                .lacks_hypervisor
                 .then(|| (HealthState::Degraded, "this node cannot run VMs; see `missing` in its status".to_owned())),
             NodePart::Certificate => (options.certificate)(),
             NodePart::History => scan_archive(parts),

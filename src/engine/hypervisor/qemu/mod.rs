@@ -93,6 +93,7 @@ pub struct Qemu {
     binary: String,
     /// The binary whose `fence` subcommand runs as the parent of fenced VMs.
     fence_binary: Option<PathBuf>,
+    is_disabled: bool,
     probed: Mutex<Probed>,
     file_watcher: file_watch::FileWatcher,
 }
@@ -112,6 +113,7 @@ impl Qemu {
         Qemu {
             binary: binary.into(),
             fence_binary: None,
+            is_disabled: false,
             probed: Mutex::default(),
             file_watcher: file_watch::FileWatcher::default(),
         }
@@ -121,6 +123,12 @@ impl Qemu {
     #[must_use]
     pub fn with_fence_binary(self, blixard: PathBuf) -> Qemu {
         Qemu { fence_binary: Some(blixard), ..self }
+    }
+
+    /// For a witness: it offers nothing and launches nothing, but still adopts the VMs that run on the host.
+    #[must_use]
+    pub fn disabled(self) -> Qemu {
+        Qemu { is_disabled: true, ..self }
     }
 
     /// The name or path of the QEMU binary.
@@ -195,7 +203,7 @@ fn setpriv_prefix((uid, gid): (u32, u32), accelerator: Accelerator) -> Vec<Strin
 #[async_trait]
 impl Hypervisor for Qemu {
     fn name(&self) -> &'static str {
-        "qemu"
+        if self.is_disabled { "none" } else { "qemu" }
     }
 
     fn console_log(&self, run_dir: &Path) -> std::io::Result<ConsoleLog> {
@@ -207,6 +215,9 @@ impl Hypervisor for Qemu {
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
+        if self.is_disabled {
+            return Capabilities { accelerator: "none".to_owned(), ..Capabilities::default() };
+        }
         let fingerprint = Fingerprint::take(&self.binary);
         let (accelerator, catalog, capabilities) = probe::probe(&self.binary, run_as).await;
         let mut probed = self.probed();
@@ -247,6 +258,10 @@ impl Hypervisor for Qemu {
     }
 
     async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
+        if self.is_disabled {
+            let reason = "this node has hypervisor = \"none\"; move the VM, or change the node's configuration";
+            return Err(HypervisorError::Permanent(reason.to_owned()));
+        }
         let Probed { accelerator, catalog, .. } = self.probed().clone();
         let cpu = vm.cpu.as_ref().map(|cpu| catalog::cpu_argument(catalog.as_deref(), accelerator, cpu)).transpose()?;
         let launcher =

@@ -116,7 +116,7 @@ impl State {
         self.nodes
             .iter()
             .filter(|node| node.is_live() && node.schedule == NodeScheduleState::Open && !node.address.is_empty())
-            .filter(|node| !image.nodes.contains(&node.id))
+            .filter(|node| !image.nodes.contains(&node.id) && self.may_hold_disks(node))
             .min_by_key(|node| !node.problems.is_empty())
             .map(|node| node.id)
     }
@@ -131,7 +131,7 @@ impl State {
         self.nodes
             .iter()
             .filter(can_serve)
-            .min_by_key(|node| node.schedule != NodeScheduleState::Open)
+            .min_by_key(|node| (!self.may_hold_disks(node), node.schedule != NodeScheduleState::Open))
             .map(|node| node.id)
     }
 

@@ -8,6 +8,8 @@ mod spec;
 pub use apply::StorageVerb;
 pub use spec::{CephChanges, CephSpec, parse_monitor};
 
+use crate::node::NO_HYPERVISOR;
+use crate::rules::RULES_CALLS;
 use crate::{HealthState, Node, NodeId, State, Vm, Volume};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::clock::HybridTime;
@@ -56,7 +58,7 @@ impl CephStorage {
 
     /// It is unknown until every live node has tried it, and unhealthy if none can use it.
     pub fn health(&self, state: &State) -> HealthState {
-        let live = || state.nodes.iter().filter(|node| node.is_live());
+        let live = || users_of_storage(state);
         match self.problems(state).count() {
             0 if live().any(|node| !self.probes.contains_key(&node.id)) => HealthState::Unknown,
             0 if self.usage.is_none_or(|usage| !usage.is_stalled) => HealthState::Healthy,
@@ -67,8 +69,12 @@ impl CephStorage {
 
     /// The live nodes that cannot use it, with their reasons.
     pub fn problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Node, &'a str)> {
-        state.nodes.iter().filter(|node| node.is_live()).filter_map(|node| Some((node, self.problem_on(node.id)?)))
+        users_of_storage(state).filter_map(|node| Some((node, self.problem_on(node.id)?)))
     }
+}
+
+fn users_of_storage(state: &State) -> impl Iterator<Item = &Node> {
+    state.nodes.iter().filter(|node| node.is_live() && state.may_hold_disks(node))
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +154,11 @@ impl State {
         let problem = pools
             .find_map(|pool| Some(format!("storage '{}' cannot be used: {}", pool.name, pool.problem_on(vm.node?)?)));
         problem.map_or(Ok(()), |problem| Err(Refusal::fault(problem)))
+    }
+
+    /// False for a node without a hypervisor, such as a witness. No VM could use a disk there.
+    pub(crate) fn may_hold_disks(&self, node: &Node) -> bool {
+        node.hypervisor != NO_HYPERVISOR || self.rules() < RULES_CALLS
     }
 
     pub(crate) fn can_reach(&self, node: &Node, id: Option<&str>) -> bool {

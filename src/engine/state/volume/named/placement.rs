@@ -48,6 +48,7 @@ pub(super) fn roomiest(state: &State, volume: &NamedVolume, is_candidate: impl F
     let open = state
         .nodes
         .iter()
+        .filter(|node| state.may_hold_disks(node))
         .filter(|node| node.check_schedulable().is_ok() && state.can_reach(node, volume.shared_storage.as_deref()));
     let rank = |node: &&Node| {
         (node.problems.is_empty(), free_bytes(state, node, volume.shared_storage.as_ref()), Reverse(node.id))
