@@ -50,6 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "userdata",
         ],
     ),
+    ("backup::answer", &["backup", "command", "engine::local::plan_query", "engine::state::recovery"]),
     (
         "backup::plan",
         &["backup", "client", "command", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"],

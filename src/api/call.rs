@@ -21,6 +21,8 @@ pub const WARNED_ATTRIBUTES: &[&str] = &[
     "cors",
     "idle",
     "hostdev",
+    "ha",
+    "max-loss",
 ];
 
 /// One line of the reply, without its newline.

@@ -4,10 +4,12 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod answer;
 mod catalog;
 mod detached;
 pub mod directory;
 mod download;
+mod foreign;
 mod inventory;
 mod manifest;
 mod mount;

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
 /// The first word of a manifest.
-const MAGIC: &str = "blixard-vm-backup";
+pub(super) const MAGIC: &str = "blixard-vm-backup";
 /// A backup takes the oldest format that holds it, because a reader ignores the keys that it does not know.
 const FORMAT_ONE_DISK: u32 = 1;
 const FORMAT_VOLUMES_AND_TPM: u32 = 2;

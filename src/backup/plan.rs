@@ -1,9 +1,10 @@
 //! `blixard run-backup`: the process that does one job in the directory of a plan, for the daemon.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -16,8 +17,6 @@ use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
 use futures::{StreamExt, stream};
-use tokio::io::AsyncReadExt;
-use tokio::net::UnixStream;
 
 use super::catalog::Catalog;
 use super::inventory::{Identity, Inventory, check_not_lost};
@@ -28,7 +27,7 @@ use super::retention::Retention;
 use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
 use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
 use super::verify::{list, list_originals, verify, verify_cluster};
-use super::{detached, mount, note, prune, vms};
+use super::{answer, detached, mount, note, prune, vms};
 use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::print;
 
@@ -41,19 +40,37 @@ const BETWEEN_RUNS_MAX: usize = 10;
 const OFFSITE: &str = "the off-site copy";
 
 pub async fn main() -> Result<(), Failure> {
-    let (job, client) = connect().await.map_err(Failure::Input)?;
-    let outcome = explained(&client, run(&client, &job)).await;
+    let (job, mut socket) = read_job().map_err(Failure::Input)?;
+    let outcome = match &job.action {
+        Action::Answer { query, labels } => {
+            let dir = Path::new(&job.spec.dir);
+            match mount::check(dir, job.mount.as_deref()) {
+                Ok(_) => answer::write(dir, query, labels, &mut socket).await,
+                Err(failure) => Err(failure),
+            }
+        }
+        _ => {
+            let client = connect(socket).await.map_err(Failure::Input)?;
+            explained(&client, run(&client, &job)).await
+        }
+    };
     report(&PlanReport::Ended { error: outcome.err().map(|failure| failure.to_string()) })
 }
 
-async fn connect() -> io::Result<(BackupJob, Cluster)> {
+fn read_job() -> io::Result<(BackupJob, UnixStream)> {
     rustix::stdio::dup2_stderr(io::stdout())?;
-    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut length = [0; 4];
+    socket.read_exact(&mut length)?;
+    let mut job = vec![0; u32::from_be_bytes(length) as usize];
+    socket.read_exact(&mut job)?;
+    Ok((serde_json::from_slice(&job)?, socket))
+}
+
+async fn connect(socket: UnixStream) -> io::Result<Cluster> {
     socket.set_nonblocking(true)?;
-    let mut socket = UnixStream::from_std(socket)?;
-    let mut job = vec![0; socket.read_u32().await? as usize];
-    socket.read_exact(&mut job).await?;
-    Ok((serde_json::from_slice(&job)?, Client::from_stream(socket, MSIZE_MAX).await.map_err(io::Error::other)?.into()))
+    let socket = tokio::net::UnixStream::from_std(socket)?;
+    Ok(Client::from_stream(socket, MSIZE_MAX).await.map_err(io::Error::other)?.into())
 }
 
 fn report(report: &PlanReport) -> Result<(), Failure> {
@@ -107,6 +124,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
             let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, *is_trial, attributes.clone());
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
+        Action::Answer { .. } => Err(Failure::InvalidArguments("a query has no connection to the tree")),
     }
 }
 
@@ -281,6 +299,10 @@ impl Run<'_> {
         let id = &vm.to_string();
         let attempt = || async {
             let vm = client.vm(id).view().await?;
+            // Its recovery, or work that its node has left, would keep it busy. Retries would delay the next runs.
+            if !vm.operations.is_empty() {
+                vms::check_node_up(client, &vm).await?;
+            }
             check_has_disks(client, &vm).await?;
             save(client, store, vm, Some(self.plan())).await
         };

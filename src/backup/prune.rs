@@ -5,14 +5,20 @@
 use super::catalog::{Catalog, SavedDisk};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
 use super::manifest::{ChunkId, now_ms, parse_ms, subject_of, time_of};
 use super::note;
 use super::retention::Retention;
-use super::store::{CHUNKS, CLUSTERS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
+use super::store::{CLUSTERS, ChunkSet, EXPIRED, MANIFESTS, Store, TEMPORARY, file_error};
 use blixard_command::failure::Failure;
+use blixard_util::atomic_file;
+
+/// The record of expired backups is halved at this size. It then still has some 100,000 names, and an off-site copy
+/// that is older than those is merely held.
+const EXPIRED_BYTES_MAX: u64 = 8 << 20;
 
 /// The backups of one plan, or those of no plan, that none of their disks needs.
 pub(super) fn expired(
@@ -68,12 +74,15 @@ fn has_substitute(store: &Store, backup: &str, kept: &[&String]) -> Result<bool,
 /// Returns the number of bytes of chunks that were freed.
 pub(super) fn prune(store: &Store, expired: &[String]) -> Result<u64, Failure> {
     let _readers = store.exclude_readers()?;
-    remove(store, MANIFESTS, expired)?;
+    let (held, unused): (Vec<_>, Vec<_>) = expired.iter().cloned().partition(|backup| store.is_held(backup));
+    for backup in held {
+        note(format!("{backup} has expired but stays, because a recovery is reading it"));
+    }
+    remove(store, MANIFESTS, &unused)?;
     let used = used_chunks(store)
         .map_err(|failure| Failure::Vm(format!("no chunk was freed: {failure}; repair or remove that backup")))?;
     let mut freed_bytes = 0;
-    for prefix in store.names(CHUNKS)?.iter().filter(|prefix| prefix.len() == 2) {
-        let subdirectory = format!("{CHUNKS}/{prefix}");
+    for subdirectory in store.chunk_directories()? {
         for name in store.names(&subdirectory)? {
             if name.ends_with(TEMPORARY) || ChunkId::try_from(name.clone()).is_ok_and(|id| !used.contains(&id)) {
                 let path = store.dir.join(&subdirectory).join(name);
@@ -97,6 +106,9 @@ pub(super) fn prune_clusters(store: &Store, plan: &str, retention: &Retention) -
 /// Removes expired files, and those that a killed writer has left.
 fn remove(store: &Store, subdirectory: &str, expired: &[String]) -> Result<(), Failure> {
     let lines = String::from_iter(expired.iter().map(|name| format!("{subdirectory}/{name}\n")));
+    if let Err(error) = shorten_record(&store.dir.join(EXPIRED), EXPIRED_BYTES_MAX) {
+        note(format!("warning: cannot shorten the record of what has expired: {error}"));
+    }
     let record = File::options().append(true).create(true).mode(0o600).open(store.dir.join(EXPIRED));
     // Pruning must work on a full disk.
     if let Err(error) = record.and_then(|mut file| file.write_all(lines.as_bytes()).and_then(|()| file.sync_all())) {
@@ -109,10 +121,21 @@ fn remove(store: &Store, subdirectory: &str, expired: &[String]) -> Result<(), F
     store.sync(subdirectory)
 }
 
+/// Drops the older half of a record that has reached the limit.
+pub(super) fn shorten_record(path: &Path, bytes_max: u64) -> io::Result<()> {
+    if path.metadata().map_or(0, |metadata| metadata.len()) < bytes_max {
+        return Ok(());
+    }
+    let bytes = fs::read(path)?;
+    let lines = Vec::from_iter(bytes.split_inclusive(|byte| *byte == b'\n'));
+    let (_, newer) = lines.split_at(lines.len() / 2);
+    atomic_file::replace(path, 0o600, &newer.concat())
+}
+
 /// Fails if any manifest or index is unreadable. A manifest that someone has renamed counts too.
 pub(super) fn used_chunks(store: &Store) -> Result<ChunkSet, Failure> {
     let mut used = ChunkSet::default();
-    for name in store.names(MANIFESTS)?.iter().filter(|name| !name.ends_with(TEMPORARY)) {
+    for name in &store.possible_manifests()? {
         store
             .collect_chunks(&store.manifest(name)?, &mut used)
             .map_err(|failure| Failure::Vm(format!("{name}: {failure}")))?;

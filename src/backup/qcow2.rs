@@ -3,6 +3,9 @@
 //! The file has its header, the L1 table and the refcounts. Then, for each segment with data, come its L2 table and its
 //! chunks. Zeros are left unallocated.
 
+use super::manifest::Disk;
+use super::store::Store;
+use blixard_command::failure::Failure;
 use blixard_text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
 use std::collections::BTreeMap;
 
@@ -31,6 +34,14 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    pub(super) fn of(store: &Store, disk: &Disk) -> Result<Layout, Failure> {
+        let mut chunk_counts = BTreeMap::new();
+        for (segment, index) in &disk.indexes {
+            chunk_counts.insert(*segment, store.index(*segment, index)?.len() as u64);
+        }
+        Ok(Layout::new(disk.bytes, &chunk_counts))
+    }
+
     /// `chunk_counts` has the number of chunks of each segment, by its offset.
     pub(super) fn new(disk_bytes: u64, chunk_counts: &BTreeMap<u64, u64>) -> Layout {
         let clusters = |chunks: &u64| 1 + chunks * CHUNK_CLUSTERS;

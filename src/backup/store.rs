@@ -1,6 +1,7 @@
 //! A backup directory: `chunks/XX/SHA256`, each a zstd frame, and `manifests/VM@TIME`.
 
-use super::manifest::{ChunkId, Disk, Index, Manifest, parse_index, subject_of};
+use super::foreign::is_foreign;
+use super::manifest::{ChunkId, Disk, Index, MAGIC, Manifest, parse_index, subject_of};
 use super::progress::Reporter;
 use blixard_command::failure::Failure;
 use blixard_text::chunk_request::CHUNK_BYTES;
@@ -26,7 +27,7 @@ pub(super) const FILE_BYTES_MAX: usize = 4 << 20;
 pub(super) struct Store {
     pub(super) dir: PathBuf,
     /// A writer locks `lock`, because two writers of a chunk would share its temporary file. A reader shares a lock on
-    /// `chunks`, which holds back pruning.
+    /// `chunks`, which holds back pruning, or on the one manifest that it needs.
     _lock: Option<File>,
     /// The highest rank in the directory, once a writer has looked for it.
     last_rank: Cell<Option<u64>>,
@@ -43,7 +44,29 @@ impl Store {
     /// Opens the directory for reading, also on a medium that has no locks.
     pub(super) fn open(dir: &Path) -> Store {
         let lock = File::open(dir.join(CHUNKS)).ok().filter(|chunks| chunks.lock_shared().is_ok());
-        Store { dir: dir.to_owned(), _lock: lock, last_rank: Cell::default(), progress: Reporter::default() }
+        Store { _lock: lock, ..Store::unlocked(dir) }
+    }
+
+    /// For a thread that reads under the lock of another `Store`.
+    pub(super) fn unlocked(dir: &Path) -> Store {
+        Store { dir: dir.to_owned(), _lock: None, last_rank: Cell::default(), progress: Reporter::default() }
+    }
+
+    /// Lets pruning go on, and keeps only this backup from it. The reader's lock stays if the medium refuses that.
+    pub(super) fn hold_only(&mut self, backup: &str) {
+        if let Ok(manifest) = File::open(self.dir.join(MANIFESTS).join(backup))
+            && manifest.try_lock_shared().is_ok()
+        {
+            self._lock = Some(manifest);
+        }
+    }
+
+    /// Whether a reader has called [`Store::hold_only`] for this backup.
+    pub(super) fn is_held(&self, backup: &str) -> bool {
+        // NFS grants an exclusive lock only on a file that is open for writing.
+        let path = self.dir.join(MANIFESTS).join(backup);
+        let manifest = File::options().write(true).open(&path).or_else(|_| File::open(&path));
+        manifest.is_ok_and(|manifest| matches!(manifest.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// Opens the directory for writing, and creates it if needed.
@@ -57,12 +80,7 @@ impl Store {
             IfLocked::Wait => lock.lock().map_err(TryLockError::Error),
         };
         match locked {
-            Ok(()) => Ok(Store {
-                dir: dir.to_owned(),
-                _lock: Some(lock),
-                last_rank: Cell::default(),
-                progress: Reporter::default(),
-            }),
+            Ok(()) => Ok(Store { _lock: Some(lock), ..Store::unlocked(dir) }),
             Err(TryLockError::WouldBlock) => {
                 Err(Failure::Vm(format!("{} is busy: another backup is writing to it; try again later", dir.display())))
             }
@@ -134,8 +152,14 @@ impl Store {
         atomic_file::replace(&path, 0o600, frame).map_err(file_error(&path))
     }
 
-    /// The sorted names in a subdirectory, which need not exist.
+    /// The sorted names in a subdirectory, which need not exist, without the foreign ones.
     pub(super) fn names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
+        let mut names = self.all_names(subdirectory)?;
+        names.retain(|name| !is_foreign(name));
+        Ok(names)
+    }
+
+    fn all_names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
         let dir = self.dir.join(subdirectory);
         let listed = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         let entries = match listed {
@@ -149,8 +173,38 @@ impl Store {
 
     /// The names of the backups, by VM and then by time.
     pub(super) fn backups(&self) -> Result<Vec<String>, Failure> {
-        // A temporary file has another ending.
-        Ok(self.names(MANIFESTS)?.into_iter().filter(|name| name.contains('@') && name.ends_with('Z')).collect())
+        Ok(self.names(MANIFESTS)?.into_iter().filter(|name| is_backup_name(name)).collect())
+    }
+
+    /// The backups, and the files that may be manifests which someone has renamed.
+    pub(super) fn possible_manifests(&self) -> Result<Vec<String>, Failure> {
+        Ok(self.all_names(MANIFESTS)?.into_iter().filter(|name| self.may_be_manifest(name)).collect())
+    }
+
+    fn may_be_manifest(&self, name: &str) -> bool {
+        if name.ends_with(TEMPORARY) {
+            return false;
+        }
+        if is_foreign(name) {
+            // Someone may have hidden a manifest.
+            return self.manifest(name).is_ok();
+        }
+        if is_backup_name(name) {
+            return true;
+        }
+        let Ok(bytes) = read_file(&self.dir.join(MANIFESTS).join(name)) else {
+            // It cannot be ruled out, and a directory may have manifests in it.
+            return true;
+        };
+        let is_wiped = bytes.iter().all(|byte| *byte == 0 || byte.is_ascii_whitespace());
+        is_wiped || bytes.starts_with(MAGIC.as_bytes())
+    }
+
+    /// The paths `chunks/XX`.
+    pub(super) fn chunk_directories(&self) -> Result<Vec<String>, Failure> {
+        let mut prefixes = self.names(CHUNKS)?;
+        prefixes.retain(|name| name.len() == 2 && name.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        Ok(prefixes.iter().map(|prefix| format!("{CHUNKS}/{prefix}")).collect())
     }
 
     pub(super) fn check_has_backups(&self) -> Result<(), Failure> {
@@ -249,6 +303,11 @@ impl ChunkSet {
     pub(super) fn contains(&self, id: &ChunkId) -> bool {
         self.chunks.contains(&id.key()) || self.indexes.contains(&id.key())
     }
+}
+
+/// A temporary file has another ending.
+fn is_backup_name(name: &str) -> bool {
+    name.contains('@') && name.ends_with('Z')
 }
 
 /// A chunk's path in the directory.

@@ -9,7 +9,6 @@ use blixard_command::failure::{Failure, at};
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::one_line;
-use std::collections::BTreeMap;
 
 /// A write that fits in one message between nodes. Only `disk` splits larger ones.
 const FORWARDED_WRITE_BYTES: usize = 64 << 10;
@@ -86,11 +85,7 @@ pub(super) async fn write_volume(client: &Cluster, store: &Store, disk: &Disk, n
 
 /// Sends the disk as a qcow2 file and closes the upload. The node refuses a file that ends early.
 async fn send_disk(mut upload: Upload, store: &Store, disk: &Disk) -> Result<(), Failure> {
-    let mut chunk_counts = BTreeMap::new();
-    for (segment, index) in &disk.indexes {
-        chunk_counts.insert(*segment, store.index(*segment, index)?.len() as u64);
-    }
-    let layout = Layout::new(disk.bytes, &chunk_counts);
+    let layout = Layout::of(store, disk)?;
     for part in layout.metadata() {
         upload.send(&part).await?;
     }

@@ -17,9 +17,7 @@ pub(super) async fn when(client: &Cluster, id: &str, is_done: impl Fn(&Vm) -> bo
         if is_done(&vm) {
             return Ok(vm);
         }
-        if is_node_down(client, &vm).await {
-            return Err(Failure::Vm(format!("the node of VM {id} is down; try again when it is back")));
-        }
+        check_node_up(client, &vm).await?;
         if let Ok(done) = timeout(NODE_CHECK_INTERVAL, handle.until(&is_done)).await {
             return Ok(done?);
         }
@@ -37,11 +35,14 @@ pub(super) async fn within(
     timeout(Duration::from_secs(minutes * 60), when(client, id, is_done)).await.map_err(stalled)?
 }
 
-/// False if the user may not see the node.
-async fn is_node_down(client: &Cluster, vm: &Vm) -> bool {
-    let Some(name) = &vm.node else { return false };
+/// It passes if the user may not see the node.
+pub(super) async fn check_node_up(client: &Cluster, vm: &Vm) -> Result<(), Failure> {
+    let Some(name) = &vm.node else { return Ok(()) };
     let node = client.view::<Node>(&format!("nodes/{name}")).await;
-    node.is_ok_and(|node| matches!(node.state, NodeState::Down | NodeState::Lost))
+    if node.is_ok_and(|node| matches!(node.state, NodeState::Down | NodeState::Lost)) {
+        return Err(Failure::Vm(format!("the node of VM {} is down; try again when it is back", vm.id)));
+    }
+    Ok(())
 }
 
 /// Writes to `ctl`. A call could wake a sleeping VM, whose disk could then not be replaced.

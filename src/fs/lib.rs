@@ -42,6 +42,7 @@ pub use access::guest_view::GuestView;
 pub use access::visitors::Admission;
 pub use core::server::Server;
 pub use plans::background::{BackgroundRequest, BackgroundRequests};
+pub use plans::source::{Answer, PlanDirectories};
 
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_state::NodeId;
@@ -68,6 +69,7 @@ impl Server {
             Arc::new(history::QuerySlots::default()),
             Arc::new(metrics::ScrapeSlots::default()),
             Arc::new(plans::background::Connection::default()),
+            Arc::new(plans::source::Connection::default()),
             Arc::new(tofu::LargeStates::default()),
         ];
         Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)

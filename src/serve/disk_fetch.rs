@@ -57,14 +57,25 @@ async fn open_remote(
     path: &str,
     offset: u64,
 ) -> Result<RemoteRead, Refusal> {
+    let client = connect(engine, identity, node, false).await?;
+    let file = client.open(path, open::READ_ONLY).await.map_err(|error| refusal(&error))?;
+    Ok(RemoteRead { file, _client: client, offset })
+}
+
+/// Connects to another node's tree as this node.
+pub(super) async fn connect(
+    engine: &Engine,
+    identity: &Path,
+    node: NodeId,
+    large_messages: bool,
+) -> Result<Client, Refusal> {
     let gone = || Refusal::new(Code::HostDown, format!("node {node} is no longer in this cluster"));
     let address = engine.state().nodes.get(node).map(|node| node.address.clone()).ok_or_else(gone)?;
     let dial: Dial = format!("tls!{address}").parse()?;
     let removed = RevokedNodes::new(engine.state().nodes.removed_ids().collect());
-    let options = ClientOptions { identity: Some(identity.to_owned()), removed, ..ClientOptions::default() };
-    let client = Client::connect_with(&dial, &options).await.map_err(|error| refusal(&error))?;
-    let file = client.open(path, open::READ_ONLY).await.map_err(|error| refusal(&error))?;
-    Ok(RemoteRead { file, _client: client, offset })
+    let identity = Some(identity.to_owned());
+    let options = ClientOptions { identity, removed, large_messages, ..ClientOptions::default() };
+    Client::connect_with(&dial, &options).await.map_err(|error| refusal(&error))
 }
 
 /// Reads the next chunk; None at end of file.

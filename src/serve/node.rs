@@ -1,6 +1,7 @@
 //! The lifecycle of a node once its log is open: starting and stopping the agent, the tree and its frontends, and
 //! deciding how the process exits.
 
+use super::backup_plans::source;
 use super::cert_renewal::CaKeyFetcher;
 use super::decommission::decommission_node;
 use super::drivers::HostDrivers;
@@ -143,6 +144,7 @@ impl NodeRuntime<'_> {
         }
         let fetch_keys = cluster_keys::fetcher(peer_service.identity.clone());
         let keys = Arc::new(blixard_engine_agent::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
+        let plan_directories = source::directories(engine, node, ca::node_identity(data_dir));
         let options = blixard_engine_agent::AgentOptions {
             node,
             data_dir: data_dir.to_owned(),
@@ -158,6 +160,7 @@ impl NodeRuntime<'_> {
             set_log_filter,
             create_join_token: Arc::new(invite),
             open_remote_disk: disk_fetch::disk_reader(engine, ca::node_identity(data_dir)),
+            backups: Arc::new(source::Source(plan_directories.clone())),
             connect_for_migration: peer_service.migration_connector(engine),
             shared_dir: config.shared_dir.clone(),
             volume_driver,
@@ -186,6 +189,7 @@ impl NodeRuntime<'_> {
         let reconcile_inputs = move |stop| inputs.clone().run(stop);
         supervisor.start("input-store", RestartPolicy::VITAL, reconcile_inputs).map_err(ServeError::Failed)?;
         server.set_key_store(keys.clone());
+        plan_directories.connect(&server).map_err(|refusal| ServeError::Failed(refusal.message))?;
         super::backup_plans::start(supervisor, engine, node, &server, keys.clone(), data_dir)
             .map_err(ServeError::Failed)?;
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());

@@ -4,6 +4,7 @@ use crate::constraints;
 use crate::history::{ClientOutcome, OperationId};
 use crate::linearizability::OperationKind;
 use crate::migration;
+use crate::recovery;
 use crate::tree_client::Client;
 use crate::world::World;
 use blixard::engine::state::Vm;
@@ -44,6 +45,12 @@ impl SimClient {
             let pause = self.world.random().between(5, 330);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             if !self.world.busy.load(Ordering::Relaxed) {
+                continue;
+            }
+            if let Some(config) = self.world.config.recovery
+                && !self.world.random().percent(config.other_work_percent)
+            {
+                recovery::client::act(&mut self).await;
                 continue;
             }
             if self.world.has_volumes() && self.world.random().percent(12) {

@@ -8,7 +8,7 @@ use blixard::engine::hypervisor::LaunchSpec;
 use blixard::engine::hypervisor::ROOT_DISK;
 use blixard::engine::state::{Disk, DiskKey, SnapshotId, VmId, VolumeId};
 use blixard::engine::volumes::MemoryDriver;
-use blixard::engine::volumes::memory::MemoryStorage;
+use blixard::engine::volumes::memory::{MemoryStorage, MemoryVolume};
 use blixard::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -78,6 +78,8 @@ pub struct DiskModel {
     blocks: BTreeMap<u64, BTreeMap<u64, u64>>,
     /// The storage that has no space left, and until when.
     full: Option<(Storage, u64)>,
+    /// The last such time.
+    was_full_until_ms: u64,
     /// The number of disks copied to another host.
     pub moved: u64,
 }
@@ -131,6 +133,11 @@ impl DiskModel {
         self.free_space(u64::MAX);
         self.storage(storage).set_capacity(Some(0));
         self.full = Some((storage, until_ms));
+        self.was_full_until_ms = until_ms.max(self.was_full_until_ms);
+    }
+
+    pub fn was_full_since(&self, since_ms: u64) -> bool {
+        self.was_full_until_ms >= since_ms
     }
 
     pub fn free_space(&mut self, now_ms: u64) {
@@ -148,6 +155,20 @@ impl DiskModel {
         self.newest.insert((disk.key, disk.id.since), serial);
     }
 
+    /// Records that another disk has taken this one's place.
+    pub fn forget(&mut self, disk: &Disk) {
+        self.newest.remove(&(disk.key, disk.id.since));
+    }
+
+    /// A disk as it was after this write, in the form that the driver takes as an upload.
+    pub fn image_after(&self, serial: u64) -> Vec<u8> {
+        let mut volume = MemoryVolume::default();
+        for (block, value) in self.blocks.get(&serial).into_iter().flatten() {
+            volume.write(*block, *value);
+        }
+        volume.encode()
+    }
+
     /// Records that a change has left the disk with its old or its new contents.
     pub fn accept(&mut self, disk: &Disk) {
         if let Some(serial) = DiskCopy::of(disk).and_then(|copy| self.read(copy)) {
@@ -163,6 +184,13 @@ impl DiskModel {
         if let Some((_, newest)) = of_disk.find(|(_, newest)| Some(**newest) == previous) {
             *newest = self.writes;
         }
+        self.writes
+    }
+
+    /// Writes to a copy that is no longer its disk's, and returns the serial number.
+    pub fn write_unrecorded(&mut self, key: DiskCopy) -> u64 {
+        self.writes += 1;
+        self.replace(key, self.writes);
         self.writes
     }
 

@@ -37,6 +37,8 @@ pub enum Scenario {
     Migration,
     /// The same, with named volumes, backup plans and saved memory.
     Volumes,
+    /// The same, with backups and the recovery of lost nodes' VMs.
+    Recovery,
     /// The engine on the real log.
     Raft,
     /// The same, with OpenTofu clients and the archive.
@@ -49,6 +51,7 @@ impl Scenario {
         match mutant.describe().0.split('-').next() {
             Some("source" | "target" | "switchover" | "heir") => Scenario::Migration,
             Some("volume" | "outcomes") => Scenario::Volumes,
+            Some("recovery") => Scenario::Recovery,
             Some("raft") => Scenario::Raft,
             Some("tofu" | "archive") => Scenario::Tofu,
             _ => Scenario::Cluster,
@@ -61,6 +64,7 @@ impl Scenario {
             Scenario::Cluster => None,
             Scenario::Migration => Some("--migration"),
             Scenario::Volumes => Some("--volumes"),
+            Scenario::Recovery => Some("--recovery"),
             Scenario::Raft => Some("--raft"),
             Scenario::Tofu => Some("--tofu"),
         }
@@ -87,6 +91,7 @@ fn is_active_enough(scenario: Scenario, report: &Report) -> bool {
         Scenario::Cluster => commands >= COMMANDS_MIN && faults >= FAULTS_MIN && expiries >= EXPIRIES_MIN,
         Scenario::Migration => migrations.completed >= MIGRATIONS_MIN && faults >= FAULTS_MIN,
         Scenario::Volumes => report.counts.attachments > 0 && report.counts.resumes > 0 && faults >= FAULTS_MIN,
+        Scenario::Recovery => report.counts.recoveries.restored > 0 && faults >= FAULTS_MIN,
         Scenario::Raft => commands >= RAFT_COMMANDS_MIN && power_failures >= POWER_FAILURES_MIN,
         Scenario::Tofu => states >= STATES_MIN && power_failures >= POWER_FAILURES_MIN,
     }

@@ -63,6 +63,16 @@ const KINDS: &[FaultKind] = &[
     FaultKind::HypervisorFaults,
 ];
 
+/// How a node is away for longer than its lease.
+#[derive(Debug, Clone, Copy)]
+pub enum Outage {
+    Daemon,
+    FrozenDaemon,
+    FrozenHost,
+    Network,
+    Power,
+}
+
 /// The recovery from a lasting fault.
 #[derive(Debug)]
 enum Recovery {
@@ -87,9 +97,11 @@ impl FaultSchedule {
         let mut random = simulation.world.random();
         let mut kinds: Vec<FaultKind> = KINDS.iter().copied().filter(|_| random.percent(60)).collect();
         kinds.push(FaultKind::Crash);
-        let outages = random.between(1, 2);
+        // `--recovery` has outages of its own, during which the other nodes must usually keep their quorum.
+        let is_recovery = simulation.world.config.recovery.is_some();
+        let outages = if is_recovery { 0 } else { random.between(1, 2) };
         let outages_at = (0..outages).map(|_| start_ms + random.below(duration_ms.saturating_sub(26_000))).collect();
-        let pause_max_ms = random.between(1_500, 6_000);
+        let pause_max_ms = random.between(1_500, 6_000) * if is_recovery { 6 } else { 1 };
         FaultSchedule {
             kinds,
             next_at: start_ms + 1_000,
@@ -143,13 +155,24 @@ impl FaultSchedule {
         let fullest = world.vms().most_fenced().filter(|_| world.random().percent(70));
         let node = fullest.unwrap_or(node);
         world.fault(format_args!("node {} is down for {duration_ms} ms, by method {method}", node + 1));
-        match method {
-            0 => simulation.kill(node, duration_ms),
-            1 => simulation.freeze_daemon(node, duration_ms),
-            2..=4 => simulation.freeze_host(node, duration_ms),
-            _ => {
-                world.raft().network.isolate(node);
-                self.schedule_recovery(world.now() + duration_ms, Recovery::Outage(node));
+        let outage = match method {
+            0 => Outage::Daemon,
+            1 => Outage::FrozenDaemon,
+            2..=4 => Outage::FrozenHost,
+            _ => Outage::Network,
+        };
+        self.begin_outage(simulation, node, outage, duration_ms);
+    }
+
+    pub fn begin_outage(&mut self, simulation: &mut Simulation, node: usize, outage: Outage, duration_ms: u64) {
+        match outage {
+            Outage::Daemon => simulation.kill(node, duration_ms),
+            Outage::FrozenDaemon => simulation.freeze_daemon(node, duration_ms),
+            Outage::FrozenHost => simulation.freeze_host(node, duration_ms),
+            Outage::Power => simulation.cut_power(node, duration_ms),
+            Outage::Network => {
+                simulation.world.raft().network.isolate(node);
+                self.schedule_recovery(simulation.world.now() + duration_ms, Recovery::Outage(node));
             }
         }
     }

@@ -10,6 +10,8 @@ use crate::job_client::JobClient;
 use crate::log::SimLog;
 use crate::migration::connections;
 use crate::queue_client::QueueClient;
+use crate::recovery::backups;
+use crate::recovery::source::SimBackupSource;
 use crate::tree_client::Client;
 use crate::upstream::SimUpstream;
 use crate::world::World;
@@ -187,6 +189,7 @@ impl Node {
         });
         self.world.trace(format_args!("node {} starts run {}", self.index + 1, self.runs));
         (self.missed_ms, self.starts_at) = (0, None);
+        self.world.hosts[self.index].has_daemon.store(true, Ordering::Relaxed);
         self.daemon = Some(DaemonRun { runtime, started, at_ms: 0, handles, seen_seq: 0, events_seq: None });
         Ok(())
     }
@@ -194,6 +197,7 @@ impl Node {
     /// Kills the daemon instantly.
     pub fn crash(&mut self) {
         self.world.raft().stop_node(self.index);
+        self.world.hosts[self.index].has_daemon.store(false, Ordering::Relaxed);
         self.daemon = None;
         self.frozen_until = 0;
     }
@@ -324,8 +328,11 @@ async fn run_daemon(
     if world.config.extends_leases {
         tokio::spawn(crate::clients::extend_leases(world.clone(), index, tree.clone()));
     }
-    if world.has_volumes() {
+    if world.has_volumes() && world.config.recovery.is_none_or(|config| config.other_work_percent > 0) {
         tokio::spawn(crate::migration::callers::run(world.clone(), tree.clone()));
+    }
+    if world.config.recovery.is_some() {
+        tokio::spawn(backups::run_plan(world.clone(), index, engine.clone()));
     }
     if world.config.migration.is_some() {
         tokio::spawn(connections::listen(world.clone(), index, agent.clone()));
@@ -426,6 +433,7 @@ async fn serve(
         set_log_filter: Arc::new(|_| Ok(())),
         create_join_token: Arc::new(|| Err(Refusal::fault("nobody joins here"))),
         open_remote_disk: disks::disk_fetcher(world),
+        backups: Arc::new(SimBackupSource { world: world.clone(), host: index }),
         connect_for_migration: connections::connector(world, index),
         shared_dir: has_shared_storage.then(|| dir.with_file_name(disks::SHARED_DIR)),
         input_store: None,

@@ -8,6 +8,7 @@ use crate::migration::callers::CallOracle;
 use crate::migration::snapshots::SnapshotOracle;
 use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
+use crate::recovery::oracle::RecoveryOracle;
 use crate::schedule_oracle::ScheduleOracle;
 use crate::world::World;
 use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId, VmReport};
@@ -44,6 +45,7 @@ pub struct Reference {
     due_reports: BTreeMap<NodeId, (Due, u64, u64)>,
     pub placements: PlacementOracle,
     pub snapshots: SnapshotOracle,
+    pub recoveries: RecoveryOracle,
     pub calls: CallOracle,
     pub jobs: JobOracle,
     pub queues: QueueOracle,
@@ -133,6 +135,12 @@ impl Reference {
         }
         if seq.is_multiple_of(COMPARE_INTERVAL) {
             self.states.insert(seq, self.state.clone());
+        }
+        if world.config.recovery.is_some() {
+            let accepted = outcome.is_ok().then_some(entry);
+            for violation in self.recoveries.check_entry(world, &before, &self.state, accepted) {
+                world.violation(format!("entry {seq}: {violation}"));
+            }
         }
         let wrong_snapshots = self.snapshots.check_entry(&mut world.disks(), &whole_before, &self.whole);
         for violations in self.placements.check_entry(&whole_before, &self.whole, entry).iter().chain(&wrong_snapshots)

@@ -9,6 +9,9 @@ use crate::migration::faults::MigrationFaults;
 use crate::migration::{self, MigrationCounts};
 use crate::node::{DaemonExit, Node};
 use crate::operator::{Operator, id_of};
+use crate::recovery::RecoveryCounts;
+use crate::recovery::faults::RecoveryFaults;
+use crate::recovery::superseded::SupersededWatch;
 use crate::settle;
 use crate::settle::JobFinisher;
 use crate::tree_client::ANN;
@@ -60,6 +63,7 @@ pub struct Counts {
     pub calls_done: u64,
     pub calls_not_done: u64,
     pub migrations: MigrationCounts,
+    pub recoveries: RecoveryCounts,
     /// VMs that fences have killed.
     pub fenced: u64,
     /// Nodes that joined later.
@@ -112,6 +116,7 @@ impl Counts {
         self.calls_done += more.calls_done;
         self.calls_not_done += more.calls_not_done;
         self.migrations.add(more.migrations);
+        self.recoveries.add(more.recoveries);
         self.fenced += more.fenced;
         self.joined += more.joined;
         self.left += more.left;
@@ -253,6 +258,19 @@ impl Simulation {
     pub fn freeze_host(&mut self, index: usize, duration_ms: u64) {
         self.freeze_daemon(index, duration_ms);
         self.world.vms().freeze(&self.world, index, duration_ms);
+    }
+
+    /// Brings a host back now, unless it has failed permanently.
+    pub fn end_outage(&mut self, index: usize) {
+        if self.world.raft().members[index].doomed {
+            return;
+        }
+        let now = self.world.now();
+        self.world.raft().network.reconnect(index);
+        self.world.vms().thaw(index);
+        let node = &mut self.nodes[index];
+        node.frozen_until = node.frozen_until.min(now);
+        node.starts_at = node.starts_at.map(|_| now);
     }
 
     pub fn lose_store(&mut self, index: usize, downtime_ms: u64) {
@@ -594,6 +612,7 @@ pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
             calls_done: reference.calls.done,
             calls_not_done: reference.calls.not_done,
             migrations: reference.placements.migrations,
+            recoveries: reference.recoveries.counts,
             fenced: machines.fenced,
             joined: world.joined.load(Ordering::Relaxed),
             left: world.left.load(Ordering::Relaxed),
@@ -615,15 +634,21 @@ pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
 fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
     let mut simulation = Simulation::new(world, dir)?;
     simulation.form()?;
-    let duration_ms = world.random().between(40_000, 70_000);
+    // A recovery begins only when a lease has expired, so that scenario needs the time for several outages.
+    let extra_ms = if world.config.recovery.is_some() { 50_000 } else { 0 };
+    let duration_ms = world.random().between(40_000, 70_000) + extra_ms;
     let ends = world.now() + duration_ms;
     let mut faults = FaultSchedule::new(&simulation, world.now(), duration_ms);
     let mut migration_faults = MigrationFaults::default();
+    let mut recovery_faults = RecoveryFaults::new(world.now());
+    let mut superseded = SupersededWatch::default();
     let mut operator = Operator::new(world, world.now(), duration_ms);
     world.busy.store(true, Ordering::Relaxed);
     while world.now() < ends {
         faults.step(&mut simulation);
         migration_faults.step(&mut simulation, &mut faults);
+        recovery_faults.step(&mut simulation, &mut faults);
+        superseded.step(&simulation);
         operator.step(&mut simulation);
         let dt_ms = world.random().between(1, 10);
         simulation.advance(dt_ms)?;

@@ -78,6 +78,7 @@ pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
         resident_jobs: None,
         extends_leases: false,
         migration: None,
+        recovery: None,
     };
     let world = World::with(1, [size.voters, 0, 0], false, plan);
     let mut simulation = Simulation::new(&world, dir)?;

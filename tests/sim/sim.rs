@@ -27,6 +27,7 @@ mod queue_oracle;
 mod raft;
 mod random;
 mod real_log;
+mod recovery;
 mod reference;
 mod run;
 mod scale;
@@ -75,6 +76,9 @@ struct Arguments {
     /// resume and 3 faults.
     #[arg(long, conflicts_with_all = ["raft", "tofu", "migration"])]
     volumes: bool,
+    /// Add backups to that, lose nodes and recover their VMs. A seed then qualifies with one restored VM and 3 faults.
+    #[arg(long, conflicts_with_all = ["raft", "tofu", "migration", "volumes"])]
+    recovery: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
@@ -132,6 +136,7 @@ fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     let chosen = arguments.raft.then_some(Scenario::Raft).or(arguments.tofu.then_some(Scenario::Tofu));
     let chosen = chosen.or(arguments.migration.then_some(Scenario::Migration));
     let chosen = chosen.or(arguments.volumes.then_some(Scenario::Volumes));
+    let chosen = chosen.or(arguments.recovery.then_some(Scenario::Recovery));
     let scenario = chosen.or(mutant.map(Scenario::of)).unwrap_or(Scenario::Cluster);
     if arguments.list_mutants {
         for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
@@ -163,7 +168,7 @@ fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
         SearchOptions { scenario, seeds, first: arguments.first, time_limit, mutant, fail_fast: mutant.is_some() };
     let summary = driver::run_many(options)?;
     match scenario {
-        Scenario::Cluster | Scenario::Migration | Scenario::Volumes => {
+        Scenario::Cluster | Scenario::Migration | Scenario::Volumes | Scenario::Recovery => {
             print_summary(scenario, &summary, started.elapsed())
         }
         Scenario::Raft | Scenario::Tofu => print_raft_summary(scenario, &summary, started.elapsed()),
@@ -205,14 +210,14 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
         panics.push(format!("panic: {panic}"));
     }));
     let report = match scenario {
-        Scenario::Cluster | Scenario::Migration | Scenario::Volumes => {
+        Scenario::Cluster | Scenario::Migration | Scenario::Volumes | Scenario::Recovery => {
             run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.trace)
         }
         Scenario::Raft | Scenario::Tofu => real_log::run(seed, scenario, arguments.trace),
     };
     if arguments.one {
         println!("{}", driver::encode_report(&report)?);
-    } else if matches!(scenario, Scenario::Cluster | Scenario::Migration | Scenario::Volumes) {
+    } else if matches!(scenario, Scenario::Cluster | Scenario::Migration | Scenario::Volumes | Scenario::Recovery) {
         print_report(seed, &report);
     } else {
         print_raft_report(scenario, seed, &report);
@@ -233,6 +238,7 @@ fn print_report(seed: u64, report: &Report) {
     println!("moves {}", report.counts.moves);
     println!("disks {}", report.counts.disks);
     println!("migrations {}", report.counts.migrations);
+    println!("recoveries {}", report.counts.recoveries);
     println!("fenced {}", report.counts.fenced);
     println!("joined {}", report.counts.joined);
     println!("gone {}", report.counts.left);
@@ -284,6 +290,9 @@ fn print_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
         println!("attachments: {}, starts from saved memory: {}", summary.counts.attachments, summary.counts.resumes);
         println!("wakes: {}", summary.counts.wakes);
         println!("calls: {} done, {} failed or unknown", summary.counts.calls_done, summary.counts.calls_not_done);
+    }
+    if scenario == Scenario::Recovery {
+        println!("recoveries: {}", summary.counts.recoveries);
     }
     if scenario != Scenario::Cluster {
         println!("migrations: {}", summary.counts.migrations);

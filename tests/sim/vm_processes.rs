@@ -6,6 +6,7 @@
 use crate::disks::DiskCopy;
 use crate::migration::guest::{Guests, Memory};
 use crate::migration::volumes;
+use crate::recovery::superseded::{self, Superseded};
 use crate::world::World;
 use blixard::engine::host::BootClock;
 use blixard::engine::host::fence_deadline::{allows, mark_fenced, next_check_ns, open, read};
@@ -64,6 +65,8 @@ pub struct ProcessStatus {
     pub memory: Memory,
     /// The named volumes that it has open, by the names of their devices.
     pub volumes: BTreeMap<String, DiskCopy>,
+    /// Set once its VM has been recovered on another node.
+    pub superseded: Option<Superseded>,
 }
 
 pub struct VmProcess {
@@ -100,6 +103,15 @@ impl VmProcess {
 
     pub fn stage(&self) -> Stage {
         self.status.borrow().stage
+    }
+
+    pub fn superseded(&self) -> Option<Superseded> {
+        self.status.borrow().superseded
+    }
+
+    /// Whether it may run beside the recovered VM, because an admin has falsely stated that its host was off.
+    pub fn is_excused(&self) -> bool {
+        self.fence.is_none() && self.superseded().is_some_and(|superseded| superseded.was_stated_falsely)
     }
 
     /// Whether a migration keeps its vCPUs stopped.
@@ -187,6 +199,15 @@ impl VmProcesses {
         self.all.values().find(|machine| (machine.host, machine.vm) == (host, vm)).cloned()
     }
 
+    /// The running processes whose VMs have been recovered on other nodes.
+    pub fn superseded(&self) -> Vec<Arc<VmProcess>> {
+        self.all.values().filter(|machine| machine.superseded().is_some() && machine.is_executing()).cloned().collect()
+    }
+
+    pub fn has_had_faults(&self, host: usize) -> bool {
+        self.fault_rates.contains_key(&host)
+    }
+
     /// Schedules a process to die at time `at`.
     pub fn kill_at(&mut self, at: u64, pid: u32) {
         self.dying.insert((at, pid), ());
@@ -221,6 +242,11 @@ impl VmProcesses {
         self.frozen.insert(host, world.now() + duration_ms + late);
     }
 
+    /// Lets a frozen host resume at the next step, in which its fences run first.
+    pub fn thaw(&mut self, host: usize) {
+        self.frozen.entry(host).and_modify(|until| *until = 0);
+    }
+
     /// Removes the processes whose kill is due and runs the fences and guests, with or without an agent.
     pub fn step(&mut self, world: &World) {
         let now = world.now();
@@ -242,7 +268,10 @@ impl VmProcesses {
     pub fn run_guest(&mut self, world: &World, machine: &VmProcess) {
         if machine.is_executing() && !self.is_frozen(machine.host) {
             self.check_unique(world, machine);
-            self.guests.run(world, machine);
+            match machine.superseded() {
+                Some(_) => superseded::run_guest(world, machine),
+                None => self.guests.run(world, machine),
+            }
         }
     }
 
@@ -252,9 +281,10 @@ impl VmProcesses {
         }
     }
 
-    /// Kills the copies that migrations have left on a host, as its daemon does when it learns of its removal.
+    /// Kills what migrations and recoveries have left on a host, as its daemon does when it learns of its removal.
     pub fn kill_dormant(&mut self, world: &World, host: usize) {
-        for machine in self.all.clone().values().filter(|machine| machine.host == host && machine.is_dormant()) {
+        let is_left = |machine: &VmProcess| machine.is_dormant() || machine.is_excused();
+        for machine in self.all.clone().values().filter(|machine| machine.host == host && is_left(machine)) {
             self.terminate(world, machine.record.pid, VmExit::Killed);
         }
     }
@@ -335,6 +365,7 @@ impl VmProcesses {
         let pid = self.last_pid;
         let addresses =
             machine.devices.nic().iter().flat_map(|nic| nic.addresses.iter().map(|(address, _)| *address)).collect();
+        let superseded = world.reference().recoveries.superseded(machine.vm, host, machine.generation);
         let mut random = world.random();
         let process = Arc::new(VmProcess {
             host,
@@ -345,7 +376,7 @@ impl VmProcesses {
             run_dir: machine.run_dir.clone(),
             addresses,
             record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },
-            status: watch::Sender::new(ProcessStatus::default()),
+            status: watch::Sender::new(ProcessStatus { superseded, ..ProcessStatus::default() }),
             ready_at: world.now() + random.between(50, 3_000),
             ignores_power_button: random.percent(10),
             fence: machine.fence.clone(),
@@ -358,7 +389,7 @@ impl VmProcesses {
         }
         if machine.is_incoming {
             process.enter(world, Stage::Receiving);
-        } else {
+        } else if superseded.is_none() {
             world.disks().record_start(world, host, machine);
             if world.config.migration.is_some() {
                 self.guests.boot(world, &process);
@@ -374,6 +405,7 @@ impl VmProcesses {
     fn check_unique(&self, world: &World, machine: &VmProcess) {
         let others = self.all.values().filter(|other| other.record.pid != machine.record.pid);
         let others = others.filter(|other| other.host == machine.host || !(other.is_dormant() || machine.is_dormant()));
+        let others = others.filter(|other| !other.is_excused() && !machine.is_excused());
         for other in others.filter(|other| !self.frozen.contains_key(&other.host)) {
             if other.vm == machine.vm {
                 world.violation(format!(

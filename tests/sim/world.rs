@@ -9,6 +9,8 @@ use crate::migration::MigrationConfig;
 use crate::migration::connections::Connections;
 use crate::raft::Raft;
 use crate::random::Random;
+use crate::recovery::RecoveryConfig;
+use crate::recovery::backups::Backups;
 use crate::reference::Reference;
 use crate::vm_processes::{MEMORY_BYTES, VmProcesses};
 use blixard::engine::storage::archive::MemoryStore;
@@ -30,6 +32,7 @@ pub struct Host {
     /// The boot-time clock. It continues across reboots so that readings stay comparable.
     pub boot_us: AtomicU64,
     pub reboots: AtomicU64,
+    pub has_daemon: AtomicBool,
     /// Used only if jobs are evicted.
     pub archive: MemoryStore,
 }
@@ -46,6 +49,7 @@ pub struct WorldConfig {
     pub extends_leases: bool,
     /// Set if the hypervisors support live migration.
     pub migration: Option<MigrationConfig>,
+    pub recovery: Option<RecoveryConfig>,
 }
 
 pub struct World {
@@ -61,6 +65,7 @@ pub struct World {
     raft: Mutex<Raft>,
     vms: Mutex<VmProcesses>,
     disks: Mutex<DiskModel>,
+    backups: Mutex<Backups>,
     connections: Mutex<Connections>,
     attempts: Mutex<Attempts>,
     inputs: Mutex<InputHistory>,
@@ -89,6 +94,7 @@ impl World {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
+        let has_volumes = matches!(scenario, Scenario::Volumes | Scenario::Recovery);
         World::with(
             seed,
             [nodes, workers, spares],
@@ -99,8 +105,8 @@ impl World {
                 resident_jobs: crate::eviction::resident_jobs(seed),
                 // In few seeds, because long leases make expiries rare.
                 extends_leases: seed.is_multiple_of(10),
-                migration: (scenario != Scenario::Cluster)
-                    .then(|| MigrationConfig::new(&mut random, scenario == Scenario::Volumes)),
+                migration: (scenario != Scenario::Cluster).then(|| MigrationConfig::new(&mut random, has_volumes)),
+                recovery: (scenario == Scenario::Recovery).then(|| RecoveryConfig::new(&mut random, nodes + workers)),
             },
         )
     }
@@ -122,6 +128,7 @@ impl World {
             raft: Mutex::new(raft),
             vms: Mutex::default(),
             disks: Mutex::default(),
+            backups: Mutex::default(),
             connections: Mutex::default(),
             attempts: Mutex::default(),
             inputs: Mutex::default(),
@@ -174,6 +181,10 @@ impl World {
 
     pub fn disks(&self) -> MutexGuard<'_, DiskModel> {
         self.disks.lock()
+    }
+
+    pub fn backups(&self) -> MutexGuard<'_, Backups> {
+        self.backups.lock()
     }
 
     pub fn connections(&self) -> MutexGuard<'_, Connections> {

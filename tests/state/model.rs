@@ -200,6 +200,7 @@ impl Model {
                 panic!("volumes have their own model")
             }
             Command::Call => panic!("calls have their own model"),
+            Command::Recover { .. } | Command::RecoveryReport { .. } => panic!("recoveries have their own model"),
             Command::Ingress(_) => panic!("names have their own tests"),
             Command::VmSession { .. } => panic!("sessions have their own tests"),
             Command::Token { .. } => panic!("tokens have their own tests"),

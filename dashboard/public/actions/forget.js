@@ -25,6 +25,8 @@ export async function describeLosses(kind, name) {
   if (losses.length === 0) return el("p", "It has no VMs or volumes, so no data is given up.");
   return [
     notice("This cannot be undone.", "warn"),
+    kind === "nodes" && vms.filter(isThere).some(losesDisk)
+      && el("p", "To bring its VMs back from their backups, choose Recover first."),
     losses.map(([title, names]) => el("div", el("h3", `${title} (${names.length})`), el("p", names.join(", ")))),
   ];
 }

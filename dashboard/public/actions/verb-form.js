@@ -12,6 +12,7 @@ import { navigate, notice } from "../ui/layout.js";
 import { openDialog } from "../ui/overlays.js";
 import { describeLosses } from "./forget.js";
 import { offeredFields } from "./offers.js";
+import { describeRecovery } from "./recover.js";
 
 const DESTRUCTIVE = [
   "kill", "delete", "revert", "remove-snapshot", "blank-disk", "cancel", "purge", "leave", "remove", "forget",
@@ -52,6 +53,7 @@ export async function openVerbForm(tables, { kind, object, name, status }, actio
       kind === "vms" && notice(VM_WARNINGS[verb], "warn"),
       needs.force && notice(`It is ${status.state}, and is stopped first.`, "warn"),
       verb === "forget" && await describeLosses(kind, name),
+      verb === "recover" && await describeRecovery(object),
     ],
     submitLabel: current ? "Save" : label,
     isDestructive: isDestructive(verb),

@@ -3,10 +3,10 @@
 import { el } from "./element.js";
 
 const STATES_BY_TONE = {
-  good: "ok done running up healthy succeeded ready open back migrated resumed",
-  busy: "verifying starting stopping deleting assigned importing migrating moving draining leaving",
+  good: "ok done running up healthy succeeded ready open back migrated resumed recovered",
+  busy: "verifying starting stopping deleting assigned importing migrating moving draining leaving recovering",
   warn: "waiting paused restarting degraded cordoned drained",
-  bad: "missing overdue failed dead timed-out unhealthy down lost node-lost migration-failed",
+  bad: "missing overdue failed dead timed-out unhealthy down lost node-lost migration-failed recover-failed",
 };
 
 const TONES = new Map(

@@ -17,6 +17,7 @@ mod node;
 mod operation;
 mod plan;
 mod pool;
+mod recovery;
 mod secret;
 mod snapshot;
 mod spec;
@@ -36,6 +37,7 @@ pub use node::{Node, NodeLocal, NodeRole, NodeRow, NodeSpec, NodeState, Problem,
 pub use operation::{Operation, OperationKind, OperationState};
 pub use plan::{Plan, PlanState};
 pub use pool::Pool;
+pub use recovery::{Recovery, RecoveryState};
 pub use secret::{KeyStatus, Secret, SecretState};
 pub use snapshot::{Snapshot, SnapshotOrigin, SnapshotState, SnapshotVolumes};
 pub use spec::{JobSpec, VmSpec};

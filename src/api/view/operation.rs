@@ -40,6 +40,7 @@ keywords! {
         Restore = "restore",
         Devices = "devices",
         MoveStorage = "move-storage",
+        Recover = "recover",
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::declare::{is_default, keywords};
 use super::health::Health;
+use super::recovery::RecoveryState;
 use super::snapshot::Snapshot;
 use super::spec::VmSpec;
 use serde::{Deserialize, Serialize};
@@ -113,6 +114,9 @@ pub struct Vm {
     /// The current or last use of a running VM with `idle=`. As visible as `cloud_init_errors`.
     #[serde(skip_serializing_if = "is_default")]
     pub kept_awake_by: Option<String>,
+    /// The volumes that have the disks which it had before a recovery. Only in the VM's own file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kept_volumes: Vec<String>,
     /// A time or `never`, if a backup has been tried.
     #[serde(skip_serializing_if = "is_default")]
     pub last_backup: Option<String>,
@@ -175,6 +179,39 @@ pub struct Vm {
     pub parent: Option<String>,
     /// The process of its hypervisor.
     pub pid: Option<u32>,
+    /// When its last recovery ended.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovered: Option<String>,
+    /// How far its recovery from a lost node is.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery: Option<RecoveryState>,
+    /// The backup that its recovery uses or has used.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_backup: Option<String>,
+    /// That backup's age when the recovery ended, such as `5m`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_backup_age: Option<String>,
+    /// The time of that backup's data.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_backup_time: Option<String>,
+    /// When `ha=restore` acts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_due: Option<String>,
+    /// Why its recovery has failed, or makes no progress.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_error: Option<String>,
+    /// The lost node.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_from: Option<String>,
+    /// The plan that has `recovery_backup`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_plan: Option<String>,
+    /// The time of the data in its newest backup on another node. Only in the VM's own file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_point: Option<String>,
+    /// The newer backups and the plans that its recovery could not use, each with the reason.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_skipped: Vec<String>,
     /// When it is started again after a failure.
     pub retry: Option<String>,
     /// The size of the memory that its next start loads.
@@ -207,6 +244,9 @@ pub struct Vm {
     /// Its node shows a state that the cluster has not recorded yet.
     #[serde(skip_serializing_if = "is_default")]
     pub uncommitted: bool,
+    /// The local disks that are not in the backup of `recovery_point`. Only in the VM's own file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unsaved_disks: Vec<String>,
     /// Where the cluster serves its first `http=` port.
     pub url: Option<String>,
     /// With `os=windows` and without `uuid=`: the UUID that its firmware reports.
@@ -224,6 +264,9 @@ pub struct Vm {
     pub warning: Option<String>,
     /// Why it was placed on its node, or why it waits.
     pub why: Option<String>,
+    /// What the loss of its host would cost: a duration, `nothing` or `everything`. Only in the VM's own file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub would_lose: Option<String>,
 }
 
 impl Vm {
@@ -263,7 +306,7 @@ pub struct VmRow {
 #[non_exhaustive]
 pub struct Machine {
     pub cpus: u32,
-    /// What happens if its node is lost: `stay` or `restart`.
+    /// What happens if its node is lost: `stay`, `restart` or `restore`.
     pub ha: String,
     pub image: String,
     pub memory: u64,

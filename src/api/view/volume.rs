@@ -1,6 +1,6 @@
 //! Volumes, and the storages that hold disks.
 
-use super::declare::keywords;
+use super::declare::{is_default, keywords};
 use super::health::Health;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,15 @@ pub struct Volume {
     pub created: String,
     pub changed: String,
     pub error: Option<String>,
+    /// What it was before a recovery replaced that from a backup, such as `the disk of vm 7`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kept_from: Option<String>,
+    /// When that recovery ended.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kept_since: Option<String>,
+    /// The lost node that has its data. It cannot be used until that node returns.
+    #[serde(skip_serializing_if = "is_default")]
+    pub awaits_node: Option<String>,
 }
 
 /// `storage/NAME/json`. Its sizes are rounded down.

@@ -142,3 +142,61 @@ fn a_damaged_manifest_is_never_passed_over() {
     }
     assert_eq!(directory.select(&older), Ok(older));
 }
+
+#[test]
+fn foreign_entries_are_ignored_and_stay() {
+    let directory = Directory::new();
+    let backup = directory.add(vm("web", 1));
+    let store = directory.store();
+    let unused = store.add(b"unused").unwrap();
+    let mut foreign = Vec::new();
+    for parent in ["manifests", "clusters", "chunks", &format!("chunks/{}", &unused.as_str()[..2])] {
+        for name in [".DS_Store", "._", &format!("._{backup}"), "._x.new", "Thumbs.db", "@eaDir/x", "lost+found/x"] {
+            foreign.push(store.dir.join(parent).join(name));
+        }
+    }
+    foreign.push(store.dir.join("manifests/README.txt"));
+    for path in &foreign {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "foreign").unwrap();
+    }
+    assert_eq!(store.backups().unwrap(), [backup]);
+    assert!(store.names("clusters").unwrap().is_empty());
+    prune::prune(&store, &[]).unwrap();
+    assert!(!store.has_file(&unused));
+    assert!(foreign.iter().all(|path| path.exists()));
+}
+
+#[test]
+fn a_renamed_or_damaged_manifest_keeps_its_chunks() {
+    let directory = Directory::new();
+    let store = directory.store();
+    let chunk = store.add(b"user data").unwrap();
+    let whole = Manifest { userdata: Some(chunk.clone()), ..vm("web", 1) }.encode().unwrap();
+    let backup = name_of(&vm("web", 1));
+    let cases = [
+        ("renamed", &*whole, true),
+        (".hidden", &*whole, true),
+        (&*backup, "overwritten", false),
+        ("renamed", &whole[..whole.len() / 2], false),
+        ("renamed", "", false),
+    ];
+    for (name, text, is_readable) in cases {
+        let path = store.dir.join(MANIFESTS).join(name);
+        std::fs::write(&path, text).unwrap();
+        assert_eq!(prune::prune(&store, &[]).is_ok(), is_readable, "{name}");
+        assert!(store.has_file(&chunk), "{name}");
+        std::fs::remove_file(path).unwrap();
+    }
+}
+
+#[test]
+fn the_record_of_expired_backups_is_bounded() {
+    let directory = Directory::new();
+    let path = directory.0.path().join("expired");
+    std::fs::write(&path, "a\nb\nc\nd\n").unwrap();
+    for _ in 0..2 {
+        prune::shorten_record(&path, 8).unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "c\nd\n");
+    }
+}

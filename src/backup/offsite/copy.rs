@@ -6,6 +6,7 @@
 use super::access::{check_version, parse_credentials, password_in, with_older_password};
 use super::restic::{HOST, Restic};
 use super::{COMPLETE, repair};
+use crate::foreign::{is_foreign, restic_excludes};
 use crate::manifest::ChunkId;
 use crate::operation::parse_json;
 use crate::prune::used_chunks;
@@ -139,7 +140,9 @@ impl<'a> Repository<'a> {
     fn add_copy(&self, options: &[&str]) -> Result<String, Failure> {
         let Repository { restic, key } = self;
         let arguments = ["--json", "--quiet", HOST, "--tag", key, CHUNKS, MANIFESTS, CLUSTERS, EXPIRED];
-        let output = restic.run("backup", &[options, &arguments].concat())?;
+        let excludes = restic_excludes(&restic.dir);
+        let excludes = Vec::from_iter(excludes.iter().map(String::as_str));
+        let output = restic.run("backup", &[options, &excludes, &arguments].concat())?;
         let summary: Message = parse_json("restic backup", output.lines().last().unwrap_or_default().as_bytes())?;
         let before = BTreeSet::from_iter(restic.snapshots()?.into_iter().map(|snapshot| snapshot.id));
         // A new tag gives a snapshot a new id.
@@ -159,6 +162,7 @@ impl<'a> Repository<'a> {
                 || path == EXPIRED
                 || path.ends_with('/')
                 || path.ends_with(TEMPORARY)
+                || path.split('/').any(is_foreign)
             {
                 return false;
             }

@@ -9,9 +9,7 @@ use crate::inventory::Inventory;
 use crate::manifest::{ChunkId, Manifest, now_ms, parse_ms};
 use crate::note;
 use crate::source::backups_for;
-use crate::store::{
-    CHUNKS, CLUSTERS, ChunkSet, IfLocked, MANIFESTS, Store, TEMPORARY, chunk_name, create_dir, file_error,
-};
+use crate::store::{CLUSTERS, ChunkSet, IfLocked, MANIFESTS, Store, TEMPORARY, chunk_name, create_dir, file_error};
 use crate::verify::verify_cluster;
 use blixard_command::failure::Failure;
 use blixard_command::output::{print, warn};
@@ -141,10 +139,9 @@ impl Transfer {
         self.stage(&[]);
         self.adopt_chunks()?;
         self.mark_unfetched()?;
-        let mut paths = Vec::new();
-        for subdirectory in [MANIFESTS, CLUSTERS] {
-            paths.extend(self.staged.names(subdirectory)?.iter().map(|name| format!("{subdirectory}/{name}")));
-        }
+        let mut paths =
+            Vec::from_iter(self.staged.possible_manifests()?.iter().map(|name| format!("{MANIFESTS}/{name}")));
+        paths.extend(self.staged.names(CLUSTERS)?.iter().map(|name| format!("{CLUSTERS}/{name}")));
         paths.retain(|path| !path.ends_with(TEMPORARY));
         Ok(paths)
     }
@@ -225,8 +222,8 @@ impl Transfer {
 
     fn adopt_chunks(&self) -> Result<(), Failure> {
         self.sync()?;
-        for prefix in self.staged.names(CHUNKS)? {
-            for id in self.staged.names(&format!("{CHUNKS}/{prefix}"))?.into_iter().flat_map(ChunkId::try_from) {
+        for subdirectory in self.staged.chunk_directories()? {
+            for id in self.staged.names(&subdirectory)?.into_iter().flat_map(ChunkId::try_from) {
                 // An incremental backup would rely on a file that restic has left incomplete.
                 let is_complete = self.error.is_none() || self.staged.chunk(&id).is_ok();
                 if is_complete && self.store.chunk(&id).is_err() {

@@ -8,7 +8,7 @@ pub struct RestoreVm {
     /// A directory that 'blixard backup' or a plan has written
     pub(super) dir: PathBuf,
     /// DIR is the name of a backup plan, whose node does the work
-    #[arg(long, conflicts_with_all = ["check", "missing"])]
+    #[arg(long, conflicts_with = "check")]
     pub(super) plan: bool,
     /// Attributes that replace the saved ones, such as memory=2G; ATTR= leaves one out
     #[arg(value_name = "ATTR=VALUE", conflicts_with_all = ["list", "check"])]

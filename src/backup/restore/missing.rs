@@ -100,7 +100,10 @@ async fn find_losses(client: &Cluster) -> Result<Problems, Failure> {
                 format!("{loss}; stop its VM and try again, but first copy out what a running guest still has")
             }
             Err(Failure::At { error, .. }) if error.is_refused_with(Code::Busy) => error.to_string(),
-            Err(failure) => format!("it cannot be checked: {failure}; if its node is gone for good, forget that first"),
+            Err(failure) => format!(
+                "it cannot be checked: {failure}; if its node is lost, run 'blixard node recover NODE', or forget \
+                 the node first if it is gone for good"
+            ),
         };
         problems.insert(directory, problem);
     }

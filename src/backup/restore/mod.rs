@@ -47,6 +47,12 @@ impl RestoreVm {
 
     /// Has the plan's node do the work.
     async fn request(&self, client: &Cluster, plan: &str) -> Result<(), Failure> {
+        if self.missing {
+            return Err(Failure::InvalidArguments(
+                "--missing needs a directory, not --plan; to bring back the VMs of a lost node from the plans, run \
+                 'blixard node recover NODE'",
+            ));
+        }
         if self.list {
             return cat(client, &[format!("backups/{plan}/list")]).await;
         }

@@ -30,10 +30,19 @@ pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], ha
         true => is_named(volume.node.as_ref()) && volume.storage_name == "local",
         false => names.contains(&volume.storage_name),
     };
-    let volumes = client.filter_map("volumes", |volume| is_lost(&volume).then_some(volume.name)).await?;
+    let lost = client.filter_map("volumes", |volume| is_lost(&volume).then_some(volume)).await?;
+    let (kept, volumes): (Vec<_>, Vec<_>) = lost.into_iter().partition(|volume| volume.kept_from.is_some());
+    let names_of = |volumes: Vec<view::Volume>| Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
+    let advice = if is_node && !with_disks.is_empty() {
+        "\n  to bring those VMs back from their backups, run 'blixard node recover' first"
+    } else {
+        ""
+    };
     let losses = [
         line("VMs whose disks and snapshots are given up", with_disks),
-        line("volumes that are given up", volumes),
+        advice.to_owned(),
+        line("volumes that are given up", names_of(volumes)),
+        line("kept volumes that are given up, with the writes since their VMs' backups", names_of(kept)),
         line("VMs that may start elsewhere, and so must no longer run there", others),
     ]
     .concat();

@@ -3,6 +3,7 @@
 mod forget;
 mod hostdevs;
 pub(crate) mod read;
+mod recover;
 pub(crate) mod write;
 
 use crate::kind::Kind;
@@ -12,6 +13,7 @@ use blixard_command::failure::Failure;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hostdevs::Inventory;
 use read::{List, Show};
+use recover::Recover;
 use std::process::ExitCode;
 use write::{Create, Delete, Verb};
 
@@ -28,6 +30,7 @@ enum Action {
     Inventory(Inventory),
     Create(Create),
     Delete(Delete),
+    Recover(Recover),
     Verb(String, Verb),
 }
 
@@ -58,6 +61,8 @@ fn verb_command(kind: &Kind, verb: &VerbDoc) -> Command {
         let command = Delete::augment_args(Command::new("delete"));
         // A hostdev's `remove` is another verb.
         if verb.name == "delete" && has_verb(kind, "remove") { command } else { command.alias("remove") }
+    } else if verb.name == "recover" {
+        Recover::augment_args(Command::new("recover"))
     } else {
         Verb::augment_args(Command::new(verb.name))
             .mut_arg("wait", |arg| arg.hide(!kind.has_wait))
@@ -80,6 +85,7 @@ impl ObjectCommand {
             "hostdevs" => Action::Inventory(Inventory::from_arg_matches(matches)?),
             "create" => Action::Create(Create::from_arg_matches(matches)?),
             "delete" => Action::Delete(Delete::from_arg_matches(matches)?),
+            "recover" => Action::Recover(Recover::from_arg_matches(matches)?),
             verb => Action::Verb(verb.to_owned(), Verb::from_arg_matches(matches)?),
         };
         Ok(ObjectCommand { kind, action })
@@ -98,6 +104,7 @@ impl ObjectCommand {
             Action::Inventory(inventory) => inventory.run(client, kind).await?,
             Action::Create(create) => create.run(client, kind).await?,
             Action::Delete(delete) => return delete.run(client, kind, delete_verb(kind).unwrap_or_default()).await,
+            Action::Recover(recover) => return recover.run(client, kind).await,
             Action::Verb(name, verb) => return verb.run(client, kind, name).await,
         }
         Ok(ExitCode::SUCCESS)

@@ -5,6 +5,7 @@
 //!   The actors of one VM on two nodes carry out its live migration.
 //! - Volumes: decides which copy of a disk is a VM's own, answers searches, and does the work of named volumes.
 //! - Operations: snapshots, clones, writes, transfers and backups of those volumes.
+//! - Recovery: restores the VMs of a lost node from their backups.
 //! - Timers: report when a scheduled snapshot or the expiry of a VM is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Guest trees: connects the mounts inside guests to the tree.
@@ -55,6 +56,7 @@ mod options;
 mod passthrough;
 mod platform;
 mod record;
+pub mod recovery;
 mod report;
 mod retention;
 mod secrets;
@@ -315,9 +317,10 @@ impl Agent {
             let shared = weak.upgrade();
             async move {
                 let Some(shared) = shared else { return Ok(()) };
-                let tasks = futures::future::try_join(
+                let tasks = futures::future::try_join3(
                     volumes::pool_monitor::run(&shared.volumes),
                     vm::storage_move::run(&shared),
+                    recovery::run(&shared.volumes, &*shared.options.backups),
                 );
                 stop.run_until_cancelled(tasks).await.transpose().map(drop)
             }

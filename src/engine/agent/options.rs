@@ -3,6 +3,7 @@
 use super::inputs::InputStore;
 use super::lease::expiry::LeaseOptions;
 use super::operations::transfer::OpenRemoteDisk;
+use super::recovery::BackupSource;
 use super::secrets::KeyStore;
 use blixard_engine_adapters::Adapter;
 use blixard_engine_hypervisor::Channel;
@@ -35,6 +36,7 @@ pub struct AgentOptions {
     pub set_log_filter: SetLogFilter,
     pub create_join_token: CreateJoinToken,
     pub open_remote_disk: OpenRemoteDisk,
+    pub backups: Arc<dyn BackupSource>,
     pub connect_for_migration: ConnectForMigration,
     /// Without it, jobs can only read the input that is in the state.
     pub input_store: Option<Arc<InputStore>>,

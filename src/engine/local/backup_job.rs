@@ -1,8 +1,10 @@
 //! The work on a backup plan's directory. A process of its own does it, as a client of the tree.
 
+use super::plan_query::Query;
 use blixard_engine_state::backup::PlanSpec;
 use blixard_engine_state::{PlanId, VmId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
 /// The process reads it from its standard input, after its length in four bytes. 9P follows on the same socket. Each
@@ -45,6 +47,12 @@ pub enum Action {
         replace: bool,
         is_trial: bool,
         attributes: Vec<String>,
+    },
+    /// The answer takes the place of 9P on the socket.
+    Answer {
+        query: Query,
+        /// The name or number of each VM in the query, by its identity.
+        labels: BTreeMap<String, String>,
     },
 }
 

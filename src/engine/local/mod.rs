@@ -7,6 +7,7 @@ mod guest_access;
 pub mod host_metrics;
 mod jobs;
 mod node;
+pub mod plan_query;
 mod port_check;
 pub mod upload;
 pub mod usage;

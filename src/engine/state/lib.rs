@@ -72,6 +72,7 @@ pub mod network;
 pub mod node;
 pub mod operation;
 pub mod queue;
+pub mod recovery;
 pub mod restore;
 pub mod route;
 pub mod rules;

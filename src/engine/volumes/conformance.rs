@@ -356,6 +356,30 @@ async fn check_clone(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_kept_volume_outlives_its_old_disk_and_that_disks_image() {
+    for kind in [Kind::Dir, Kind::Overlay, Kind::Memory] {
+        let old = Disk::with_history(kind).await;
+        let mut kept = old.clone();
+        kept.volume.vm = VmId(2);
+        kept.volume.image = None;
+        kept.volume.io_lock = Arc::default();
+        for _repeated in 0..2 {
+            kept.driver.create(&kept.volume, Origin::Former(&old.volume)).await.unwrap();
+        }
+        old.assert_history(&[1, 2, 3]).await;
+        old.driver.delete(&old.volume).await.unwrap();
+        std::fs::remove_dir_all(old.data.path().join("blobs")).unwrap();
+        assert!(!kept.layout().await.uses_image);
+        assert_eq!(kept.read(None).await.unwrap(), old.history(4));
+        if kind != Kind::Memory {
+            kept.assert_history(&[1, 2, 3]).await;
+            kept.change(removal(1)).await;
+            kept.assert_history(&[2, 3]).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_a_complete_upload_replaces_a_volume_and_the_old_one_can_be_kept() {
     for kind in [Kind::Overlay, Kind::Memory] {
         check_upload(kind).await;

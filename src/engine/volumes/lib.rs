@@ -155,6 +155,9 @@ pub enum Origin<'a> {
     ImageCopy,
     /// A snapshot of another volume. The new one shares at most the image with it.
     Snapshot(&'a VolumeRef, SnapshotId),
+    /// All data of a local disk that nothing uses any more, and that is deleted afterwards. The new volume may have its
+    /// snapshots too, but not its image.
+    Former(&'a VolumeRef),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

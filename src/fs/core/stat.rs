@@ -55,13 +55,11 @@ pub(super) fn qid_info(server: &Server, caller: &Caller, qid_path: QidPath) -> R
     let state = server.state();
     let (stat, file) = base_stat(server, &state, caller, qid_path)?;
     let Some(file) = file else { return Ok(QidInfo::of(&stat)) };
-    match file.content {
-        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
-            let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
-            Ok(QidInfo::of(&file_stat(&request, qid_path, file, stat)?.0))
-        }
-        _ => Ok(QidInfo { kind: file.kind(), ..QidInfo::of(&stat) }),
+    if !text_files::is_live(&state, qid_path, file) {
+        return Ok(QidInfo { kind: file.kind(), ..QidInfo::of(&stat) });
     }
+    let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
+    Ok(QidInfo::of(&file_stat(&request, qid_path, file, stat)?.0))
 }
 
 pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Option<Sizing> {
@@ -201,7 +199,9 @@ fn file_stat(
         FileContent::Blob(blob) => ((FileKind::File, (blob.size)(request)), versioned.version),
         // `ls -l` must not wait for a hundred thousand objects to be rendered and then discarded.
         FileContent::Listing(listing) if listing.is_long(request.state) => ((FileKind::File, 0), versioned.version),
-        FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_) => {
+        FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_)
+            if !text_files::is_live(request.state, qid_path, file) =>
+        {
             match text_files::text_of(request, qid_path, file) {
                 Ok(text) => (finite(&text), versioned.version),
                 Err(NoText::Refused(refusal)) => return Err(refusal),
@@ -210,7 +210,12 @@ fn file_stat(
                 }
             }
         }
-        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
+        FileContent::Text(_)
+        | FileContent::Listing(_)
+        | FileContent::Ctl(_)
+        | FileContent::Live(_)
+        | FileContent::NodeLocal(_)
+        | FileContent::Replaceable(_) => {
             let text = text_files::render(file, request)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&text);

@@ -4,13 +4,14 @@ use super::evicted::{Loaded, Missing, Span};
 use super::handles::{OpenContext, not_open_for, slice};
 use super::listing::PagedListing;
 use super::permissions;
-use super::qid::QidParts;
+use super::qid::{QidParts, kind};
 use super::table::{FileContent, FileDef, RequestContext};
 use super::verbs::usage;
 use crate::access::open_quota::QuotaGuard;
 use crate::access::privacy::{Clearance, public_lines};
-use blixard_engine_state::State;
+use crate::vms::exposure;
 use blixard_engine_state::uncommitted::UNCOMMITTED_SEQ;
+use blixard_engine_state::{State, VmId};
 use blixard_fs_tree::{Completion, Handle, QidPath, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -193,9 +194,24 @@ fn require(state: &Arc<State>, file: QidPath, span: Span) -> Result<(), NoText> 
     Missing::of_file(state, file, span).map_or(Ok(()), |missing| Err(NoText::Missing(missing)))
 }
 
+/// True if the text can change while its object does not. Its version is then a hash of the text.
+pub(super) fn is_live(state: &State, qid_path: QidPath, file: &FileDef) -> bool {
+    let parts = QidParts::unpack(qid_path);
+    match file.content {
+        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => true,
+        FileContent::Text(_) if parts.kind == kind::VMS && matches!(file.name, "status" | "json") => {
+            state.vms.get(VmId(parts.object)).is_some_and(|vm| exposure::is_live(vm))
+        }
+        _ => false,
+    }
+}
+
 /// The version of a text. `None` if the text depends on more than its objects and the caller's view.
 fn text_version(request: &RequestContext<'_>, qid_path: QidPath, file: &FileDef) -> Option<TextVersion> {
     let (state, parts) = (&**request.state, QidParts::unpack(qid_path));
+    if is_live(state, qid_path, file) {
+        return None;
+    }
     let kind = request
         .server
         .layout()

@@ -15,6 +15,7 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     pools(&sample.state, out)?;
     storage(&sample.state, out)?;
     backups(&sample.state, out)?;
+    exposure(&sample.state, sample.now_ms, out)?;
     hooks(&sample.state, sample.now_ms, out)
 }
 
@@ -118,4 +119,28 @@ fn backups(state: &State, out: &mut Families<'_>) -> fmt::Result {
         "When its last successful backup ended; 0 if none.",
         |plan| plan.backup.last_success_ms.unwrap_or_default() / 1_000,
     )
+}
+
+/// These are not `blixard_vm_*` series, because they matter most when the VM's node cannot report.
+fn exposure(state: &State, now_ms: u64, out: &mut Families<'_>) -> fmt::Result {
+    let mut unprotected = 0_u64;
+    let mut rows = Vec::new();
+    for vm in state.vms.iter() {
+        let Some(exposure) = state.exposure(vm, now_ms) else { continue };
+        unprotected += u64::from(exposure.loss_ms.is_none());
+        // Every node reports these series, so the VMs that nobody means to protect are only counted.
+        if !vm.backups.is_empty() || vm.spec.max_loss_ms.is_some() {
+            let labels = [("vm", vm.id.to_string()), ("name", vm.name.as_deref().unwrap_or_default().to_owned())];
+            rows.push((labels, exposure, vm.spec.max_loss_ms));
+        }
+    }
+    out.gauge("blixard_cluster_vms_unprotected", "VMs that would lose everything with their host.", Some(unprotected))?;
+    let losses = rows.iter().filter_map(|(labels, exposure, _)| Some((labels.clone(), seconds(exposure.loss_ms?))));
+    out.gauges("blixard_cluster_vm_would_lose_seconds", "The writes that it would lose with its host.", losses)?;
+    let unsaved = rows.iter().map(|(labels, exposure, _)| {
+        (labels.clone(), exposure.unsaved_volumes.len() + usize::from(exposure.is_first_disk_unsaved))
+    });
+    out.gauges("blixard_cluster_vm_unsaved_disks", "Its local disks without a backup on another node.", unsaved)?;
+    let limits = rows.iter().filter_map(|(labels, _, limit_ms)| Some((labels.clone(), seconds((*limit_ms)?))));
+    out.gauges("blixard_cluster_vm_max_loss_seconds", "Its max-loss=.", limits)
 }

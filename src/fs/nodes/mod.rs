@@ -5,6 +5,7 @@ mod invitations;
 mod leaks;
 mod lease;
 mod log_feed;
+mod recovery;
 mod render;
 mod stats;
 mod wait;
@@ -159,6 +160,13 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its USB and PCI devices, with their IOMMU groups, drivers, hostdevs and VMs",
     },
+    FileDef {
+        number: 19,
+        name: "recovery",
+        content: FileContent::AdminOnly(recovery::open, false),
+        readers: Readers::ADMINS,
+        help: "a record for each VM that its loss strands: the newest backup, and how far `recover` is",
+    },
 ];
 
 static CALL: CallFile = CallFile::of(VERBS);
@@ -228,6 +236,12 @@ static VERBS: &[Verb] = &[
         NodeVerb::Forget,
         "remove this node even if it has VMs: the host and its disks are permanently gone"
     ),
+    Verb {
+        name: "recover",
+        attributes: recovery::ATTRIBUTES,
+        help: "restore this lost node's VMs on other nodes from their newest backups, and start them",
+        action: VerbAction::Command(recovery::command),
+    },
     Verb {
         name: "set",
         attributes: &["labels", "memory-ratio", "cpu-ratio", "disk-ratio", "version", "id"],

@@ -3,6 +3,8 @@
 pub(crate) mod background;
 mod render;
 mod requests;
+mod same_host;
+pub(crate) mod source;
 
 pub(crate) use requests::{RESTORE_USAGE, SAVE_USAGE};
 
@@ -117,9 +119,16 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "your saves and restores with background=yes; cancel=NUMBER ends one",
     },
+    FileDef {
+        number: 12,
+        name: "source",
+        content: FileContent::AdminOnly(source::open, true),
+        readers: Readers::ADMINS,
+        help: "internal: the backups and their disks, for the recovery of a lost node's VMs",
+    },
 ];
 
-static CALL: CallFile = CallFile::of(VERBS);
+static CALL: CallFile = CallFile { warning: render::warning_after, ..CallFile::of(VERBS) };
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::PLANS,

@@ -1,5 +1,6 @@
 //! Renders backup plans as text.
 
+use super::same_host;
 use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
@@ -8,6 +9,7 @@ use blixard_api::view;
 use blixard_engine_state::backup::Task;
 use blixard_engine_state::{Plan, PlanId, State};
 use blixard_fs_tree::gone;
+use blixard_text::attrs::AttrLine;
 use blixard_text::{Refusal, columns::Table, duration, kv::KeyValues, time::rfc3339, yes_no};
 
 pub(super) fn plan<'a>(request: &RequestContext<'a>) -> Result<&'a Plan, Refusal> {
@@ -23,6 +25,23 @@ fn state_of(plan: &Plan) -> &'static str {
         None if plan.has_failed() => "failed",
         None => "ok",
     }
+}
+
+/// Finding the warning of a shared host takes a pass over all VMs, which a list does not need.
+fn whole_view(request: &RequestContext<'_>) -> Result<view::Plan, Refusal> {
+    let plan = plan(request)?;
+    let mut view = view(request.state, plan);
+    view.warnings.extend(same_host::warning(request, plan));
+    Ok(view)
+}
+
+/// That warning, if one of these verbs may have caused it.
+pub(super) fn warning_after(request: &RequestContext<'_>, lines: &[AttrLine]) -> Option<String> {
+    let mut given = lines.iter().flat_map(|line| &line.attrs);
+    if !given.any(|attr| matches!(attr.key.as_str(), "node" | "dir" | "tag" | "vms" | "volumes")) {
+        return None;
+    }
+    same_host::warning(request, plan(request).ok()?)
 }
 
 fn view(state: &State, plan: &Plan) -> view::Plan {
@@ -67,7 +86,7 @@ fn view(state: &State, plan: &Plan) -> view::Plan {
 }
 
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let view = view(request.state, plan(request)?);
+    let view = whole_view(request)?;
     let mut text = KeyValues::new()
         .line("name", view.name)
         .line("state", view.state)
@@ -109,7 +128,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(json::print_escaped(&view(request.state, plan(request)?)))
+    Ok(json::print_escaped(&whole_view(request)?))
 }
 
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {

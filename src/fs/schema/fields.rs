@@ -100,6 +100,10 @@ const NODES: &[Field] = &[
     field("set", "disk-ratio").form("PERCENT").help("how much of its disk space may be allocated"),
     field("trace", "level").form("FILTER").help("such as info, debug or blixard::fs=debug").required(),
     field("extend-lease", "for").form("DURATION").help("at most 10m; the default is 2m"),
+    field("recover", "vms").form("VM,...").help("the VMs to recover; by default, all that the node strands"),
+    field("recover", "host-off").form("yes|no").help("whether the host is powered off; VMs without a fence need this"),
+    field("recover", "mixed").form("yes|no").help("whether to restore a VM's local disks although others survive"),
+    field("recover", "unsaved").form("empty|detach").help("what becomes of a lost volume that is not in the backup"),
 ];
 
 const IMAGES: &[Field] = &[field("new", "catalogue").one_of("catalogue").help("the image that the node downloads")];

@@ -50,6 +50,7 @@ const OFFERS: &[(&str, &str, &[&str], &str)] = &[
     ("nodes", "cordon", &["schedule=open,draining"], ""),
     ("nodes", "drain", &["schedule=open,cordoned"], ""),
     ("nodes", "undrain uncordon", &["schedule=cordoned,draining,drained,leaving"], ""),
+    ("nodes", "recover", &["state=lost"], ""),
     ("users", "unbind", &["subject"], ""),
     ("queues", "pause", &["state=open"], ""),
     ("queues", "resume", &["state=paused"], ""),

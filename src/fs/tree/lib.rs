@@ -294,7 +294,7 @@ impl Sizing {
             "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" | "requests" => {
                 Some(Sizing::Sample)
             }
-            "list" | "json" | "get" | "leaks" => Some(Sizing::Long),
+            "list" | "json" | "get" | "leaks" | "recovery" => Some(Sizing::Long),
             _ => None,
         }
     }

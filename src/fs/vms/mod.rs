@@ -8,6 +8,7 @@ mod devices;
 pub(super) mod disk;
 mod display;
 pub(super) mod exec;
+pub(crate) mod exposure;
 mod firmware_state;
 mod following;
 mod health;
@@ -16,8 +17,10 @@ mod log;
 pub(crate) mod lost;
 mod migration;
 pub(super) mod publish;
+pub(crate) mod recovery;
 mod render;
 mod requests;
+mod restore_warning;
 pub(crate) mod session_log;
 mod snapshots;
 mod stats;
@@ -308,6 +311,7 @@ pub(super) static KIND: KindTable = KindTable {
             ("desired", DesiredState::WORDS),
             ("health", HealthState::WORDS),
             ("service", &["preparing", "starting", "running", "restarting", "failed"]),
+            ("recovery", &["waiting", "running", "failed", "done"]),
             ("node_lost", &["yes", "no"]),
             ("disk_missing", &["yes", "no"]),
             ("container", &["yes", "no"]),

@@ -1,6 +1,6 @@
 //! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
-use super::{devices, migration, views};
+use super::{devices, migration, recovery, views};
 use crate::core::json;
 use crate::core::listing::{Element, Listing, ListingFormat};
 use crate::core::table::RequestContext;
@@ -75,6 +75,7 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("node", view.node.as_ref())
         .optional_line("node-lost", view.node_lost.then_some("yes"))
         .optional_line("moving-to", view.moving_to.as_ref());
+    let text = recovery::add_status_lines(text, view);
     migration::add_status_lines(text, view)
         .optional_line("disk-from", view.disk_from.as_ref())
         .optional_line("disk-trouble", view.disk_trouble.as_ref())
@@ -132,6 +133,9 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
         .optional_line("storage-name", view.storage_name.as_ref())
         .optional_line("last-backup", view.last_backup.as_ref())
         .optional_line("backup-error", view.backup_error.as_ref())
+        .optional_line("recovery-point", view.recovery_point.as_ref())
+        .optional_line("would-lose", view.would_lose.as_ref())
+        .optional_line("unsaved-disks", word_list(&view.unsaved_disks))
         .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", view.next_snapshot.as_ref())
         .line("pool", vm.spec.pool())
@@ -147,6 +151,8 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
+        .optional_line("max-loss", vm.spec.max_loss_ms.map(duration::print))
+        .optional_line("restore-after", vm.spec.max_loss_ms.map(|_| duration::print(vm.spec.restore_wait_ms())))
         .optional_line("protect", vm.spec.is_protected().then_some("yes"))
         .optional_line("expires", view.expires.as_ref())
         .optional_line("expire-volumes", vm.spec.expires_volumes().then_some("yes"))

@@ -1,6 +1,6 @@
 //! Builds the views of a VM.
 
-use super::{devices, warning};
+use super::{devices, exposure, recovery, warning};
 use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, non_empty, owned, strings};
 use blixard_api::view;
@@ -80,6 +80,7 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
     });
     add_operations(&mut view, state, vm);
     devices::add_to_view(&mut view, state, vm);
+    recovery::add_to_view(&mut view, state, vm);
     view
 }
 
@@ -109,6 +110,8 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
 /// Adds the messages that only the VM's own files have.
 pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm: &Vm) {
     view.warning = warning::of(request.state, vm);
+    view.kept_volumes = recovery::kept_volumes(request.state, vm);
+    exposure::add_to_view(view, request, vm);
     // It may name the guest's peers.
     view.kept_awake_by = owned(vm.kept_awake_by().filter(|_| request.reader().sees_data_in(vm)));
     // They may quote the user data.

@@ -1,5 +1,6 @@
 //! The `warning` line of a VM's status: mostly attributes that are valid, but probably do not do what was meant.
 
+use super::restore_warning;
 use crate::core::table::RequestContext;
 use blixard_api::call::WARNED_ATTRIBUTES;
 use blixard_engine_state::network::{EgressRule, Protocol};
@@ -35,6 +36,7 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
         other_resolver(state, vm),
         unserved_name(state, vm).map(str::to_owned),
         vm.sleep_obstacle(state),
+        restore_warning::of(state, vm),
     ];
     let warnings = Vec::from_iter(all.into_iter().flatten());
     (!warnings.is_empty()).then(|| warnings.join("; "))
@@ -55,7 +57,12 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
         (!vm.spec.service.secrets.is_empty()).then(|| state.directory(ObjectKind::Secret).objects.seq);
     let newer_image = state.images.named(&vm.spec.image).and_then(|image| image.replaced_by.as_ref());
     let newer_changed = newer_image.and_then(|name| state.images.named(name)).map_or(0, |image| image.changed_seq);
+    // Its status names its kept volumes.
+    let may_have_kept = vm.recovery.is_some() || state.kept_volumes(vm).next().is_some();
+    let volumes_changed = if may_have_kept { state.directory(ObjectKind::Volume).objects.seq } else { 0 };
     vm.changed_seq
+        .max(volumes_changed)
+        .max(restore_warning::changed_seq(state, vm))
         .max(newer_changed)
         .max(hostdevs_changed)
         .max(nodes_changed.max(users_changed).max(vms_changed).max(pools_changed).max(secrets_changed).unwrap_or(0))

@@ -18,6 +18,7 @@ fn volume<'a>(request: &RequestContext<'a>) -> Result<&'a NamedVolume, Refusal> 
 }
 
 fn view(state: &State, volume: &NamedVolume) -> view::Volume {
+    let kept = volume.kept.as_ref();
     build!(view::Volume {
         id: volume.id.0,
         name: volume.name.to_string(),
@@ -41,6 +42,9 @@ fn view(state: &State, volume: &NamedVolume) -> view::Volume {
         created: rfc3339(volume.created.millis()),
         changed: rfc3339(volume.changed.millis()),
         error: owned(volume.error.as_deref()),
+        kept_from: owned(kept.map(|kept| &kept.of)),
+        kept_since: kept.map(|kept| rfc3339(kept.at_ms)),
+        awaits_node: owned(kept.filter(|_| volume.awaits_old_disk()).map(|kept| &kept.node_name)),
     })
 }
 
@@ -54,6 +58,9 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("vm", view.vm)
         .optional_line("node", view.node)
         .optional_line("moving-to", view.moving_to)
+        .optional_line("kept-from", view.kept_from)
+        .optional_line("kept-since", view.kept_since)
+        .optional_line("awaits-node", view.awaits_node)
         .line("storage", view.storage)
         .line("storage-name", view.storage_name)
         .line("directory", view.directory)

@@ -4,28 +4,27 @@
 //! a SIGKILL. It uses the tree as `blixard backup` does, with the rights of the plan's owner or of the requesting user.
 
 mod background;
+mod child;
+pub(super) mod source;
 mod timer;
 
-use crate::drivers::own_executable;
 use blixard_engine::Engine;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Progress, Selection};
 use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report, until};
-use blixard_engine_host::sandbox::spawn_unconfined;
-use blixard_engine_state::backup::{PlanReport, PlanSpec, Task};
+use blixard_engine_state::backup::{PlanReport, Task};
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
 use blixard_fs::{BackgroundRequest, BackgroundRequests, Server};
 use blixard_fs_tree::Credential;
 use blixard_text::{Refusal, duration};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
+use child::{Child, job_for};
 use futures::{StreamExt, stream};
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -219,14 +218,7 @@ impl Runner {
     async fn work(&self, plan: &Plan, user: &str, action: Action, purpose: Purpose) -> Result<String, String> {
         let limit_ms =
             if matches!(action, Action::List | Action::Originals) { LIST_TIMEOUT_MS } else { plan.spec.timeout_ms };
-        let job = BackupJob {
-            plan: plan.name.to_string(),
-            key: plan.key(),
-            spec: PlanSpec { keep_zone: plan.keep_zone(), ..plan.spec.clone() },
-            mount: plan.mount.as_deref().map(str::to_owned),
-            owner: (!self.is_admin(user)).then(|| user.to_owned()),
-            action,
-        };
+        let job = job_for(plan, (!self.is_admin(user)).then(|| user.to_owned()), action);
         let done =
             tokio::time::timeout(Duration::from_millis(limit_ms), self.run_process(plan, user, &job, purpose)).await;
         done.map_err(|_| format!("it did not end within {}", duration::print(limit_ms)))?
@@ -234,18 +226,7 @@ impl Runner {
     }
 
     async fn run_process(&self, plan: &Plan, user: &str, job: &BackupJob, purpose: Purpose) -> io::Result<String> {
-        let (socket, child_socket) = std::os::unix::net::UnixStream::pair()?;
-        socket.set_nonblocking(true)?;
-        let mut socket = UnixStream::from_std(socket)?;
-        let program = own_executable();
-        let spawned =
-            spawn_unconfined(&program.to_string_lossy(), &["run-backup"], &[], OwnedFd::from(child_socket).into())
-                .await;
-        let (process, output) = spawned.map_err(io::Error::other)?;
-        let job = serde_json::to_vec(job)?;
-        socket.write_u32(job.len() as u32).await?;
-        socket.write_all(&job).await?;
-
+        let Child { process, socket, output } = Child::start(job).await?;
         let name = self.engine.state().nodes.get(self.node).map(|node| node.name.clone()).unwrap_or_default();
         let credential = Credential::Node { name, number: Some(self.node.0), user: user.to_owned() };
         let serve = blixard_fs_ninep::serve_channel_as(Arc::new(self.server.clone()), socket, credential);

@@ -8,17 +8,20 @@ use blixard::engine::adapters::{
     Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream, SimulatedAdapter,
 };
 use blixard::engine::agent::lease::expiry;
+use blixard::engine::agent::recovery::{BackupSource, Listing, Part, SourceError};
 use blixard::engine::agent::{Agent, AgentError, AgentOptions};
 use blixard::engine::host::BootClock;
 use blixard::engine::log::MemoryLog;
+use blixard::engine::state::recovery::SavedBackup;
 use blixard::engine::state::{
-    ActualState, Command, Conditions, NodeId, Principal, Reply, RestartPolicy, Vm, VmId, VmSpec, VmVerb,
+    ActualState, Command, Conditions, NodeId, Principal, Reply, RestartPolicy, Vm, VmId, VmIdentity, VmSpec, VmVerb,
 };
 use blixard::engine::{Engine, LocalNode};
 use blixard::text::Refusal;
 use blixard::util::clock::HybridClock;
 use blixard::util::supervisor::Supervisor;
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -119,6 +122,7 @@ impl Fixture {
             create_join_token: Arc::new(|| Err(blixard::text::Refusal::fault("nobody joins here"))),
             open_remote_disk: Arc::new(|_node, _vm| futures::stream::empty().boxed()),
             connect_for_migration: Arc::new(|_node| Box::pin(async { Err("there is no other node".to_owned()) })),
+            backups: Arc::new(NoBackups),
             shared_dir: None,
             volume_driver: Arc::new(self.host.clone()),
             input_store: None,
@@ -310,5 +314,19 @@ impl Adapter for FaultyAdapter {
 
     async fn output(&self, run_dir: &Path, which: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {
         self.inner.output(run_dir, which).await
+    }
+}
+
+/// A single node has nothing to recover.
+struct NoBackups;
+
+#[async_trait::async_trait]
+impl BackupSource for NoBackups {
+    async fn list(&self, _plan: &str, _vm: VmIdentity) -> Result<Listing, SourceError> {
+        Ok(Listing { backups: Vec::new(), problems: Vec::new() })
+    }
+
+    fn read(&self, _backup: &SavedBackup, _part: Part) -> BoxStream<'static, Result<bytes::Bytes, SourceError>> {
+        futures::stream::iter([Err(SourceError::Unusable("there is no such backup".to_owned()))]).boxed()
     }
 }

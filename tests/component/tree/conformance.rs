@@ -122,6 +122,7 @@ async fn mode_bits_match_the_actual_access() {
             let is_private = path == "/backup"
                 || ["/work", "/disk", "/efivars", "/tpm", "/lost", "/leaks"].iter().any(|name| path.ends_with(name));
             let is_private = is_private || path == "/jobs/evicted";
+            let is_private = is_private || path.ends_with("/recovery") || path.ends_with("/source");
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata");
             let is_own = uid == 1001
                 && ["/vms/3/disk", "/vms/3/efivars", "/vms/3/tpm", "/vms/3/lost", "/vms/3/userdata"]

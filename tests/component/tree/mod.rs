@@ -18,6 +18,7 @@ mod metrics;
 mod offers;
 mod privacy;
 mod quotas;
+mod recovery;
 mod schema;
 mod select;
 mod sign_on;

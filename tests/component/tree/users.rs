@@ -114,6 +114,7 @@ const TABLE: &str = "
 /nodes/alpha/call   rw  r   r   r   -
 /nodes/alpha/events rw  rw  rw  rw  -
 /nodes/alpha/leaks  r   0   0   0   -
+/nodes/alpha/recovery r 0   0   0   -
 /nodes/alpha/work   rw  0   0   0   -
 /nodes/alpha/*      r   r   r   r   -
 /ipam               l   l   l   l   -

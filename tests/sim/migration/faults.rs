@@ -9,7 +9,7 @@ use crate::world::World;
 use blixard::engine::state::{Command, Conditions, NodeId, OperationId, OperationVerb, VmId, VmVerb};
 use std::collections::{BTreeMap, BTreeSet};
 
-const NODE_FAULTS: &[FaultKind] = &[
+pub const NODE_FAULTS: &[FaultKind] = &[
     FaultKind::Crash,
     FaultKind::CrashMidway,
     FaultKind::Reboot,

@@ -4,7 +4,7 @@ use crate::disks::{DiskCopy, Storage};
 use crate::operator::id_of;
 use crate::run::Simulation;
 use crate::vm_processes::Stage;
-use blixard::engine::state::{ActualState, Vm};
+use blixard::engine::state::{ActualState, Disk, Vm};
 
 /// Describes something that has not settled yet. The caller has checked that only the expected processes exist.
 pub fn unsettled(simulation: &Simulation) -> Option<String> {
@@ -12,11 +12,13 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     world.config.migration?;
     let (state, members) = (world.reference().state.clone(), simulation.members());
     let lost = world.reference().snapshots.lost.clone();
+    let restored = world.reference().recoveries.restored_disks.clone();
+    let was_lost = |disk: &Disk| disk.id.since != 0 && !restored.contains(&(disk.key, disk.id.since));
     let is_kept = |key: &DiskCopy| match key.storage {
         Storage::Host(host) if !members.contains(&host) => true,
         // Once a disk was lost with its node, agents keep any other copy for the operator.
         _ => match state.disk(key.disk) {
-            Some(disk) => disk.id.since != 0 || DiskCopy::of(&disk) == Some(*key),
+            Some(disk) => was_lost(&disk) || DiskCopy::of(&disk) == Some(*key),
             None => lost.contains(&key.disk),
         },
     };

@@ -61,6 +61,8 @@ impl SnapshotOracle {
         }
         match old.task() {
             _ if new.contents != Contents::Present => {}
+            // The oracle of recoveries knows what it must have.
+            _ if old.awaits_old_disk() => {}
             Some(VolumeTask::Create(VolumeOrigin::Snapshot { vm, snapshot, volume })) => {
                 let copied = self.taken[&(DiskKey::of(*vm, *volume), *snapshot)];
                 disks.expect(&disk, copied);

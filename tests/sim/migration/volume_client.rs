@@ -36,12 +36,12 @@ pub async fn act(client: &SimClient) {
     }
 }
 
-fn pick<T: Clone>(client: &SimClient, items: impl Iterator<Item = T>) -> Option<T> {
+pub fn pick<T: Clone>(client: &SimClient, items: impl Iterator<Item = T>) -> Option<T> {
     let items = Vec::from_iter(items);
     client.world.random().pick(&items).cloned()
 }
 
-fn volume(client: &SimClient, filter: impl Fn(&NamedVolume) -> bool) -> Option<NamedVolume> {
+pub fn volume(client: &SimClient, filter: impl Fn(&NamedVolume) -> bool) -> Option<NamedVolume> {
     let state = client.world.reference().state.clone();
     pick(client, state.volumes.iter().filter(|volume| filter(volume))).cloned()
 }
@@ -52,13 +52,13 @@ async fn create(client: &SimClient) {
     let _refused = client.tree.request("volumes/new", &format!("name=v{number} size=1M {storage}")).await;
 }
 
-async fn attach(client: &SimClient) {
+pub async fn attach(client: &SimClient) {
     let Some(volume) = volume(client, |volume| volume.vm.is_none()) else { return };
     send(client, &format!("attach volume={}", volume.name), |vm| vm.plugs.len() < 2).await;
 }
 
 /// A simulated guest has no agent that could say whether the volume is in use.
-async fn detach(client: &SimClient) {
+pub async fn detach(client: &SimClient) {
     let Some(volume) = volume(client, |volume| volume.vm.is_some()) else { return };
     send(client, &format!("detach volume={} force=yes", volume.name), |vm| Some(vm.id) == volume.vm).await;
 }

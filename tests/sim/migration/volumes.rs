@@ -21,6 +21,7 @@ pub fn open(world: &World, process: &VmProcess, device: &Device, is_new: bool) {
     let disk = world.reference().state.disk(copy.disk);
     if let Some(newest) = disk.and_then(|disk| world.disks().newest(&disk))
         && is_new
+        && process.superseded().is_none()
         && found != Some(newest)
     {
         world.violation(format!("{process} opens {copy:?} with contents {found:?}, but its last write was {newest}"));

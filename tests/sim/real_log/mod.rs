@@ -42,7 +42,14 @@ pub fn run(seed: u64, scenario: Scenario, printed: bool) -> Report {
         seed,
         [members, 0, SPARES],
         printed,
-        WorldConfig { memory_bytes: 0, is_large: false, resident_jobs: None, extends_leases: false, migration: None },
+        WorldConfig {
+            memory_bytes: 0,
+            is_large: false,
+            resident_jobs: None,
+            extends_leases: false,
+            migration: None,
+            recovery: None,
+        },
     );
     let cluster = Arc::new(Cluster::new(&world, with_tofu));
     run::report_failures(&world, || Simulation::new(&cluster)?.simulate());

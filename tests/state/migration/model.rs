@@ -2,17 +2,19 @@
 
 use super::*;
 use crate::cluster::{VM_MEMORY_BYTES, node_up};
+use crate::operations::recovery;
 use crate::reschedule::{expire_lease, renew, renew_first};
 use blixard::engine::state::operation::SavedVm;
+use blixard::engine::state::recovery::{RecoveryReport, RecoveryRequest};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
     ActualState, DiskJobOutcome, DiskWrite, DiskWriteStatus, Entry, FoundVolume, HaPolicy, NodeScheduleState,
-    OperationRequest, OperationVerb, Principal, State, Work,
+    OperationRequest, OperationVerb, Principal, State, Vm, Work,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
 
-const VMS: u64 = 5;
+const VMS: u64 = 6;
 
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "a case has only a few dozen steps")]
@@ -35,6 +37,15 @@ enum Step {
     },
     Node(u64, NodeVerb),
     Lose(u64),
+    Recover {
+        node: u64,
+        host_is_off: bool,
+    },
+    /// The next report of the target of the VM's recovery.
+    Restoring {
+        vm: u64,
+        fails: bool,
+    },
     Down(u64),
     Up(u64, &'static str),
 }
@@ -72,7 +83,9 @@ fn any_step() -> impl Strategy<Value = Step> {
         6 => (vm(), node(), 0_u64..2, reports)
             .prop_map(|(vm, node, age, report)| Step::Report { vm, node, age, report }),
         3 => (node(), node_verbs).prop_map(|(node, verb)| Step::Node(node, verb)),
-        1 => node().prop_map(Step::Lose),
+        3 => node().prop_map(Step::Lose),
+        4 => (node(), any::<bool>()).prop_map(|(node, host_is_off)| Step::Recover { node, host_is_off }),
+        8 => (vm(), prop::bool::weighted(0.1)).prop_map(|(vm, fails)| Step::Restoring { vm, fails }),
         1 => node().prop_map(Step::Down),
         3 => (node(), select(vec!["boot-1", "boot-1", "boot-2"])).prop_map(|(node, boot)| Step::Up(node, boot)),
     ]
@@ -83,6 +96,7 @@ fn populated() -> Cluster {
     let mut cluster = four_nodes();
     let large = |spec| VmSpec { memory_bytes: VM_MEMORY_BYTES / 4, ..spec };
     run_on_beta(&mut cluster, large(with_disk()));
+    run_on_beta(&mut cluster, crate::services::with("disk=1M ha=restore max-loss=1h restore-after=0s"));
     share_storage(&mut cluster);
     for spec in [spec(), with_disk()] {
         run_on_beta(&mut cluster, VmSpec { ha: HaPolicy::Restart, ..spec.clone() });
@@ -153,6 +167,16 @@ fn agent_step(cluster: &mut Cluster, id: u64) {
     node_report(cluster, id, report).unwrap();
 }
 
+fn restoring_step(cluster: &mut Cluster, vm: u64, fails: bool) {
+    let Some(pending) = cluster.find_vm(vm).and_then(|vm| vm.operations.recovery()) else { return };
+    let report = match pending.backup {
+        _ if fails => RecoveryReport::Failed { reason: "it has no backup".to_owned() },
+        None => RecoveryReport::Chosen(recovery::backup_of(cluster, vm)),
+        Some(_) => RecoveryReport::Done { skipped: Vec::new() },
+    };
+    recovery::report(cluster, vm, report);
+}
+
 /// Refusals are expected. The fixture checks the invariants after each entry.
 fn apply_step(cluster: &mut Cluster, step: Step) {
     let state = cluster.state.clone();
@@ -166,6 +190,7 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
                 agent_step(cluster, vm);
             }
             answer_search(cluster, vm);
+            recovery::take_over_old_disks(cluster);
         }
         Step::Backup(vm) => drop(
             cluster.submit(user("root"), Command::OperationNew(OperationRequest::Backup { vm: VmId(vm), plan: None })),
@@ -192,6 +217,11 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
         }
         Step::Node(node, verb) => drop(cluster.submit(user("root"), node_verb(node, verb))),
         Step::Lose(node) if exists(node) => expire_lease(cluster, node),
+        Step::Recover { node, host_is_off } => {
+            let request = RecoveryRequest { host_is_off, ..RecoveryRequest::default() };
+            drop(cluster.submit(user("root"), Command::Recover { node: NodeId(node), request }));
+        }
+        Step::Restoring { vm, fails } => restoring_step(cluster, vm, fails),
         Step::Down(node) if exists(node) => drop(submit_from(cluster, node, Command::NodeDown)),
         Step::Up(node, boot) if exists(node) => {
             submit_from(cluster, node, node_up(boot)).unwrap();
@@ -215,6 +245,7 @@ fn check_step(before: &State, step: &Step, after: &State) {
             let expected = switched.map_or((old.node, old.run.migration_epoch), |done| (Some(done.target), done.id));
             assert_eq!((new.node, new.run.migration_epoch), expected, "vm {}", new.id);
         }
+        check_recovery(before, step, after, old, new);
         if old.disk_node().is_none() {
             continue;
         }
@@ -227,6 +258,19 @@ fn check_step(before: &State, step: &Step, after: &State) {
     for node in after.nodes.iter() {
         assert!(after.scheduler.allocated(node.id).memory_bytes <= node.memory_bytes, "{}", node.name);
     }
+}
+
+/// Only an admin's statement takes a VM that may be running from a lost node, and its old disk is always kept.
+fn check_recovery(before: &State, step: &Step, after: &State, old: &Vm, new: &Vm) {
+    let begins = old.operations.recovery().is_none() && new.operations.recovery().is_some();
+    let is_restored = old.operations.recovery().is_some() && new.recovery.as_ref().is_some_and(|own| own.is_done());
+    if before.is_on_lost_node(old) && (begins || new.node != old.node && !is_restored) {
+        let is_stated = matches!(step, Step::Recover { host_is_off: true, .. } | Step::Node(_, NodeVerb::Forget));
+        assert!(is_stated, "vm {} leaves its node at {step:?}", old.id);
+    }
+    let kept = Vec::from_iter(after.kept_volumes(new).filter(|volume| before.volumes.get(volume.id).is_none()));
+    let expected = is_restored.then_some((old.disk_node(), true));
+    assert_eq!(kept.first().map(|volume| (volume.node, volume.is_protected)), expected, "vm {}", old.id);
 }
 
 /// With all nodes back, every migration ends, and a drain ends or names its obstacle.

@@ -2,11 +2,14 @@
 
 mod backups;
 mod calls;
+mod exposure;
 mod failover;
 mod families;
 mod hostdevs;
 mod identity;
 mod missing;
+pub mod recovery;
+mod restore_policy;
 mod sleep;
 mod table;
 mod volumes;

@@ -21,7 +21,7 @@ fn during(kind: OperationKind) -> (Cluster, u64) {
         Migrate => Some(migrate("gamma")),
         // A VM that is still starting cannot migrate.
         Relocate => Some(VmVerb::Restart),
-        WriteDisk | MoveDisk | Backup | Restore => None,
+        WriteDisk | MoveDisk | Backup | Restore | Recover => None,
     };
     if let Some(verb) = verb {
         cluster.verb(vm, verb).unwrap();
@@ -31,6 +31,7 @@ fn during(kind: OperationKind) -> (Cluster, u64) {
         MoveDisk | Relocate => tell_node(&mut cluster, BETA, NodeVerb::Drain),
         Backup => back_up(&mut cluster).map(|_| finish_job(&mut cluster)).unwrap(),
         Restore => drop(restore_disk(&mut cluster, "root", true).unwrap()),
+        Recover => recovery::lose_and_recover(&mut cluster),
         _ => {}
     }
     (cluster, if kind == Clone { 2 } else { vm })

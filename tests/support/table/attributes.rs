@@ -22,6 +22,8 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
             ("ip", "10.42.9.9"),
             ("restart", "never"),
             ("grace", "1s"),
+            ("max-loss", "1h"),
+            ("restore-after", "5m"),
             ("id", "table-x"),
         ],
     ),
@@ -47,6 +49,7 @@ const ATTRIBUTE_FILES: &[AttributeFile] = &[
     ("vms/{id}/ctl", "resume ", &[("version", "1"), ("id", "table-x")]),
     ("vms/{id}/ctl", "delete ", &[("version", "1"), ("id", "table-x")]),
     ("nodes/{node}/ctl", "trace ", &[("level", "info")]),
+    ("nodes/{node}/ctl", "recover ", &[("host-off", "yes"), ("mixed", "yes"), ("unsaved", "empty")]),
     ("nodes/{node}/ctl", "extend-lease ", &[("for", "20s")]),
     (
         "ipam/new",

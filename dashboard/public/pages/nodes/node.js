@@ -41,7 +41,7 @@ export function NodePage({ id: name }) {
         object,
         name,
         status: node,
-        featured: [node.schedule === "open" ? "cordon" : "undrain", "drain", "set"],
+        featured: ["recover", node.schedule === "open" ? "cordon" : "undrain", "drain", "set"],
         hasMenu: true,
         // Undrain does the same.
         elsewhere: ["uncordon"],

@@ -38,6 +38,9 @@ export function About({ object, vm }) {
 
 /** @param {Fields} vm */
 function stateText(vm) {
+  if (vm.recovery === "running") return `It is being restored from a backup, because ${vm["recovery-from"]} is lost.`;
+  if (vm.recovery === "failed") return `It cannot be recovered: ${vm["recovery-error"]}.`;
+  if (vm.recovery === "waiting") return capitalised(vm.error ?? "");
   if (vm["node-lost"]) return "Its node is lost, so this may no longer be true.";
   if (vm.state === "waiting") return capitalised(vm.why ?? "");
   if (vm.state !== "running") return STATE_DETAILS[vm.state];

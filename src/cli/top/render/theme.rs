@@ -32,12 +32,14 @@ pub fn load(share: f64, normal: Style) -> Style {
 /// The symbol and style of a state, a health or an event.
 pub fn condition(text: &str) -> (&'static str, Style) {
     match text.split([' ', ':']).next().unwrap_or_default() {
-        "running" | "up" | "healthy" | "back" | "migrated" => ("●", GOOD),
+        "running" | "up" | "healthy" | "back" | "migrated" | "recovered" => ("●", GOOD),
         "succeeded" => ("✓", GOOD),
         "failed" | "dead" | "lost" | "node-lost" | "down" | "unhealthy" | "timed" | "timed-out"
-        | "migration-failed" => ("✗", BAD),
+        | "migration-failed" | "recover-failed" => ("✗", BAD),
         "degraded" | "restarting" | "unknown" | "cordoned" | "drained" | "paused" => ("▲", WARNING),
-        "starting" | "stopping" | "waiting" | "assigned" | "draining" | "leaving" | "deleting" => ("◐", WARNING),
+        "starting" | "stopping" | "waiting" | "assigned" | "draining" | "leaving" | "deleting" | "recovering" => {
+            ("◐", WARNING)
+        }
         "stopped" | "cancelled" | "removed" => ("○", MUTED),
         _ => ("○", PLAIN),
     }

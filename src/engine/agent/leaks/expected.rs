@@ -76,7 +76,10 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     }
     // While the state does not know where a disk is, every node keeps its copy.
     let is_sought = vm.volume.contents != Contents::Blank;
-    if is_here || (vm.has_local_disk() && vm.disk_node().map_or(is_sought, |holder| holder == node)) {
+    if is_here
+        || vm.recovery_target_of(None) == Some(node)
+        || (vm.has_local_disk() && vm.disk_node().map_or(is_sought, |holder| holder == node))
+    {
         // Run directories are kept for their console logs, and the socket files in them stay too.
         expected.allow_owner(&[Kind::Disk, Kind::Socket, Kind::Directory], Owner::Vm(id));
     }
@@ -135,7 +138,13 @@ fn has_disk(vm: &Vm, has_marker: bool) -> bool {
 
 fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &HostProfile) {
     for volume in state.volumes.iter() {
-        let mut nodes = volume.nodes().chain(volume.vm.and_then(|vm| state.vms.get(vm)?.migration_target()));
+        if let Some(former) = volume.former_disk().filter(|_| volume.node == Some(node)) {
+            let owner = match former.key() {
+                DiskKey::Root(vm) => Owner::Vm(vm.0),
+                DiskKey::Named(id) => Owner::Volume(id.0, former.disk(node).created),
+            };
+            expected.allow_owner(&[Kind::Disk, Kind::Socket, Kind::Directory], owner);
+        }
         let moving = volume.vm.and_then(|vm| state.vms.get(vm)?.operations.storage_move());
         if allow_shared(
             expected,
@@ -143,7 +152,7 @@ fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &Host
             moving,
             &ceph::namespace_of(DiskKey::Named(volume.id), volume.created.0),
         ) || volume.node.is_none()
-            || nodes.any(|at| at == node)
+            || volume.disk(state).expected_on.contains(&node)
         {
             expected.allow_owner(&[Kind::Disk], Owner::Volume(volume.id.0, volume.created.0));
         }

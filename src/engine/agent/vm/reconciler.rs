@@ -119,7 +119,7 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                     wake(shared, vm)?;
                     shared.disk_writes.take_over(before.map(AsRef::as_ref), vm).map_err(|error| error.to_string())?;
                     let this_node = Some(shared.options.node);
-                    let nodes = |vm: &Vm| [vm.node, vm.disk_node(), vm.migration_target()];
+                    let nodes = |vm: &Vm| [vm.node, vm.disk_node(), vm.migration_target(), vm.recovery_target_of(None)];
                     let has_moved = |before: &Arc<Vm>| nodes(before).contains(&this_node) && nodes(before) != nodes(vm);
                     if vm.node != this_node && before.is_some_and(has_moved) {
                         on_vm_left(shared, vm.id)?;
@@ -137,6 +137,9 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                 (None, None) => {}
             }
         }
+        for vm in handed_over(&known, &state, shared.options.node) {
+            on_vm_left(shared, vm)?;
+        }
         for pool in deleted_pools(&known, &state) {
             shared.leftovers.release(&Resource::Bridge(pool), &shared.host).await;
         }
@@ -146,6 +149,20 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
             changed = changes.changed() => changed?,
         }
     }
+}
+
+/// The VMs whose directories on this node are no longer needed for their old disks.
+fn handed_over(before: &State, now: &State, node: NodeId) -> Vec<VmId> {
+    let mut vms = Vec::new();
+    for volume in before.volumes.all_kept().filter(|volume| volume.node == Some(node)) {
+        if let Some(former) = volume.former_disk()
+            && now.volume_awaiting(node, former.key()).is_none()
+            && now.vms.get(former.vm).is_none_or(|vm| vm.node != Some(node))
+        {
+            vms.push(former.vm);
+        }
+    }
+    vms
 }
 
 /// The pools that were deleted or moved to a host's bridge. They had no running VMs, so their bridges have no taps.

@@ -3,8 +3,8 @@
 use super::Volumes;
 use super::fate::{Fate, Found, Logged, Occasion, fate};
 use blixard_engine_host::HostError;
-use blixard_engine_state::{Disk, DiskKey, State, VmId, VmIdentity};
-use blixard_engine_volumes::{Data, Label, Labelled, Result, VolumeRef};
+use blixard_engine_state::{Disk, DiskKey, NodeId, State, VmId, VmIdentity};
+use blixard_engine_volumes::{Data, Label, Labelled, Result, VolumeError, VolumeRef};
 use blixard_text::Refusal;
 use std::time::Duration;
 
@@ -19,7 +19,12 @@ impl Volumes {
         let has_data =
             is_shared || volume.has_files().await? || self.driver(volume).inspect(volume).await? != Data::Absent;
         // The state is read last, so that it is no older than the label.
-        let mut log = logged(&self.engine.state(), volume, label);
+        let mut log = logged(&self.engine.state(), self.node, volume, label);
+        if log.is_awaited && !matches!(occasion, Occasion::Sweep | Occasion::HandOver) {
+            let message = "interrupted: the disk's place on this node still has the data from before a recovery; try \
+                           again when its kept volume is ready";
+            return Err(VolumeError::unfinished(Refusal::again(message)));
+        }
         if let Some(disk) = as_of {
             log.disk = Some(disk.clone());
         }
@@ -114,7 +119,7 @@ impl Volumes {
     }
 }
 
-fn logged(state: &State, volume: &VolumeRef, label: Labelled) -> Logged {
+fn logged(state: &State, node: NodeId, volume: &VolumeRef, label: Labelled) -> Logged {
     let key = volume.key();
     let mut disk = state.disk(key);
     let was_deleted = match (&volume.named, label) {
@@ -132,6 +137,7 @@ fn logged(state: &State, volume: &VolumeRef, label: Labelled) -> Logged {
     Logged {
         disk,
         was_deleted,
+        is_awaited: !volume.is_shared() && state.volume_awaiting(node, key).is_some(),
         is_reusable: key.is_root(),
         is_future: !state.vms.ever_existed(volume.vm),
         seq: state.seq(),

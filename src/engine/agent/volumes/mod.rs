@@ -37,7 +37,7 @@ use blixard_engine_volumes::{
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard, RwLock, Semaphore};
 
@@ -108,6 +108,10 @@ impl Volumes {
             fork_locks: Locks::default(),
             short_steps: RwLock::default(),
         })
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.data_dir
     }
 
     pub(crate) fn driver(&self, volume: &VolumeRef) -> &dyn VolumeDriver {

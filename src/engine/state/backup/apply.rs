@@ -1,10 +1,10 @@
 //! The verbs of backup plans, and the reports about their runs.
 
-use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, Run, Task, TaskState};
+use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, RecoveryPoint, Run, Task, TaskState};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::job::cron;
 use crate::machine::transaction::Transaction;
-use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::vm::ERROR_BYTES_MAX;
 use crate::vm::lifecycle::store_vm;
 use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
@@ -212,7 +212,7 @@ fn reported(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, run: u64, rep
         }
         PlanReport::Saved { vm, error } => {
             let Ok(mut vm) = tx.state.vms.existing(*vm) else { return };
-            record(&mut vm, plan, run, error.as_deref().map_or(Ok(tx.cx.now.millis()), Err));
+            record(tx, &mut vm, plan, run, error.as_deref());
             match error {
                 Some(error) => store_vm(tx, vm, PlanEvent::BackupFailed.with(error)),
                 None => tx.state.vms.annotate(tx.cx, vm),
@@ -258,14 +258,19 @@ fn end(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, error: Option<&str
     emit(tx, plan, event.with(error.unwrap_or_default()));
 }
 
-/// `outcome` has the time of a success.
-fn record(vm: &mut Vm, plan: &Plan, run: u64, outcome: Result<u64, &str>) {
+fn record(tx: &Transaction<'_>, vm: &mut Vm, plan: &Plan, run: u64, error: Option<&str>) {
     let earlier = vm.backups.extract_if(.., |record| record.plan == plan.id).next();
+    let (mut last_success_ms, mut point) = earlier.map_or((None, None), |old| (old.last_success_ms, old.point));
+    if error.is_none() {
+        last_success_ms = Some(tx.cx.now.millis());
+        point = (tx.state.rules() >= RULES_CALLS).then(|| RecoveryPoint::of(tx.state, plan, vm).into());
+    }
     vm.backups.push(BackupRecord {
         plan: plan.id,
         run,
-        last_success_ms: outcome.ok().or(earlier.and_then(|record| record.last_success_ms)),
-        error: outcome.err().map(|error| truncate_message(&format!("plan {}: {error}", plan.name), ERROR_BYTES_MAX)),
+        last_success_ms,
+        point,
+        error: error.map(|error| truncate_message(&format!("plan {}: {error}", plan.name), ERROR_BYTES_MAX)),
     });
 }
 
@@ -275,7 +280,7 @@ fn mark_unsaved(tx: &mut Transaction<'_>, plan: &Plan, run: u64, reason: &str) {
         plan.selects(tx.state, vm) && vm.backups.iter().all(|record| (record.plan, record.run) != (plan.id, run))
     };
     for mut vm in Vec::from_iter(tx.state.vms.iter().filter(|vm| is_unsaved(vm)).map(|vm| Vm::clone(vm))) {
-        record(&mut vm, plan, run, Err(reason));
+        record(tx, &mut vm, plan, run, Some(reason));
         tx.state.vms.annotate(tx.cx, vm);
     }
 }

@@ -7,10 +7,12 @@
 //! ```
 
 pub(crate) mod apply;
+mod exposure;
 pub(crate) mod owners;
 mod spec;
 
 pub use apply::{PlanReport, PlanVerb, WARNINGS_MAX};
+pub use exposure::{Exposure, RecoveryPoint};
 pub use spec::{PlanChanges, PlanSpec};
 
 use crate::attr_table::Heir;
@@ -117,6 +119,9 @@ pub struct BackupRecord {
     pub run: u64,
     pub last_success_ms: Option<u64>,
     pub error: Option<Arc<str>>,
+    /// Of that success. Older rules record none.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub point: Option<Arc<RecoveryPoint>>,
 }
 
 impl Plan {

@@ -5,11 +5,13 @@
 
 use super::{Call, Goal, NewFork, Note, VmGoal};
 use crate::hostdev::HostdevVerb;
+use crate::recovery::{Outcome, RecoveryRequest};
 use crate::vm::device::{DeviceVerb, Plug};
 use crate::{
     ActualState, Command, DiskJob, NodeId, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, Snapshot,
     SpecChanges, State, Vm, VmId, VmVerb, VolumeVerb,
 };
+use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 
 /// Adds the goals of a command that has just been accepted.
@@ -34,6 +36,7 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
         Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
         Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
+        Command::Recover { node, request } => add_recoveries(call, state, *node, request),
         Command::Hostdev { name, verb: HostdevVerb::Set { .. } } => {
             state.vms.wanting(name).filter_map(|vm| state.unlisted_owner(vm, name)).for_each(|text| call.warn(text));
         }
@@ -43,6 +46,21 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
             }
         }
         _ => {}
+    }
+}
+
+fn add_recoveries(call: &mut Call, state: &State, node: NodeId, request: &RecoveryRequest) {
+    for vm in state.stranded_on(node).into_iter().filter(|vm| request.selects(vm)) {
+        if vm.operations.has(OperationKind::Recover) {
+            VmGoals { call, state, vm }.await_operation(OperationKind::Recover);
+        } else if let Some(Outcome::Failed(reason)) = vm.recovery.as_ref().map(|record| &record.outcome) {
+            let message = format!("{} cannot be recovered: {reason}", vm.display_name());
+            // Only the first failure is the call's outcome.
+            if call.failure.is_some() {
+                call.warn(message.clone());
+            }
+            call.fail(Refusal::fault(message));
+        }
     }
 }
 

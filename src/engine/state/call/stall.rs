@@ -51,6 +51,11 @@ impl State {
     }
 
     fn stall_of_vm(&self, vm: &Vm, goal: &VmGoal) -> Option<String> {
+        // A recovery makes progress although the VM's node is lost, and gives up by itself.
+        let recovery = vm.operations.get(OperationKind::Recover).and_then(|operation| operation.id);
+        if recovery.is_some_and(|id| *goal == VmGoal::Operation(id)) {
+            return None;
+        }
         if let Some(reason) = self.stall_of_node(vm.node) {
             return Some(reason);
         }

@@ -463,6 +463,17 @@ pub enum Command {
         node: NodeId,
         devices: Vec<HostDevice>,
     },
+    /// Restores the VMs of a lost node on other nodes.
+    Recover {
+        node: NodeId,
+        request: crate::recovery::RecoveryRequest,
+    },
+    /// A report from the target of a VM's recovery.
+    RecoveryReport {
+        vm: VmId,
+        attempt: u64,
+        report: crate::recovery::RecoveryReport,
+    },
 }
 
 impl Command {

@@ -20,7 +20,8 @@ impl Command {
     pub fn since(&self) -> u8 {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
-            Command::Call => RULES_CALLS,
+            Command::Call | Command::Recover { .. } | Command::RecoveryReport { .. } => RULES_CALLS,
+            Command::VolumeReport { report: crate::VolumeReport::Kept { .. }, .. } => RULES_CALLS,
             Command::Hostdev { .. }
             | Command::HostDevices { .. }
             | Command::Declare(Declaration::Member { kind: ObjectKind::Hostdev, .. }) => RULES_CALLS,

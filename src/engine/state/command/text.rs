@@ -45,6 +45,10 @@ impl fmt::Display for Command {
             Command::HostDevices { devices, .. } => write!(f, "node hostdevs count={}", devices.len()),
             Command::Plan { name, verb } => write!(f, "backups/{} {verb}", quote(name)),
             Command::VolumeReport { volume, report } => write!(f, "volumes/{volume} report {report}"),
+            Command::Recover { node, request } => write!(f, "node {node} recover{request}"),
+            Command::RecoveryReport { vm, attempt, report } => {
+                write!(f, "vms/{vm} report recovery attempt={attempt} {report}")
+            }
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
                 f.write_str("vms/new")?;

@@ -171,6 +171,10 @@ pub enum EventKind {
     Asleep,
     /// Says which of a guest's file systems has filled up. Empty if none is full any more.
     FileSystemFull(Arc<str>),
+    /// The recovery of a VM from this lost node has started.
+    Recovering(Arc<str>),
+    /// Names the lost node, and the volumes that keep the VM's old disks.
+    Recovered(Arc<str>),
 }
 
 impl EventKind {
@@ -212,6 +216,7 @@ impl EventKind {
             EventKind::Trouble(_) => Cow::Owned(EventKind::Trouble(Arc::default())),
             EventKind::Waiting(_) => Cow::Owned(EventKind::Waiting(Arc::default())),
             EventKind::FileSystemFull(_) => Cow::Owned(EventKind::FileSystemFull(Arc::default())),
+            EventKind::Recovered(_) => Cow::Owned(EventKind::Recovered(Arc::default())),
             EventKind::Dead(_) => Cow::Owned(EventKind::Dead(Arc::default())),
             EventKind::Health(state, _) => Cow::Owned(EventKind::Health(*state, Arc::default())),
             EventKind::DiskJob(DiskJobEvent::Failed, _) => {
@@ -252,6 +257,7 @@ impl EventKind {
             | EventKind::Detached(_)
             | EventKind::DiskBlank
             | EventKind::Restoring
+            | EventKind::Recovering(_)
             | EventKind::OperationDone(_)
             | EventKind::DiskGrown
             | EventKind::KeyChanged
@@ -378,6 +384,8 @@ impl fmt::Display for EventKind {
             EventKind::Plan(event, reason) => f.write_str(format!("{event} {reason}").trim_end()),
             EventKind::DiskBlank => f.write_str("disk blank"),
             EventKind::Restoring => f.write_str("restoring"),
+            EventKind::Recovering(node) => write!(f, "recovering from {node}"),
+            EventKind::Recovered(summary) => write!(f, "recovered from {summary}"),
             EventKind::OperationDone(kind) => write!(f, "{kind}-done"),
             EventKind::OperationFailed(kind, reason) => write!(f, "{kind}-failed {reason}"),
             EventKind::KeyChanged => f.write_str("key changed"),

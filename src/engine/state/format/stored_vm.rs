@@ -154,6 +154,8 @@ pub(crate) struct StoredVm {
     replaced_at: u64,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     hostdev_problems: Vec<crate::hostdev::HostdevProblem>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    recovery: Option<Arc<crate::recovery::RecoveryRecord>>,
 }
 
 impl StoredVm {
@@ -197,6 +199,7 @@ impl From<StoredVm> for Vm {
             devices: stored.devices,
             plugs: stored.plugs,
             backups: stored.backups,
+            recovery: stored.recovery,
             resume: stored.resume,
             expires_at_ms: stored.expires_at_ms,
             error: stored.error,
@@ -313,6 +316,7 @@ impl From<Vm> for StoredVm {
             file_systems: vm.run.file_systems,
             kept_awake_by: vm.run.kept_awake_by,
             hostdev_problems: vm.run.hostdev_problems,
+            recovery: vm.recovery,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,

@@ -15,7 +15,7 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
          disk-moved disk-grown disk-write snapshot-taking snapshot-taken snapshot-removing snapshot-removed reverting \
          reverted cloned disk-job-failed migrating migrated migration-failed disk-found disk-blank backup-done \
          backup-failed restoring restore-done restore-failed devices-done devices-failed health-unknown asleep \
-         file-system-full file-system-freed deleting removed",
+         file-system-full file-system-freed recovering recovered recover-failed deleting removed",
     ),
     (
         "job",
@@ -27,7 +27,10 @@ pub const EVENT_TYPES: &[(&str, &str)] = &[
         "created set up down lost back healthy degraded unhealthy cordoned draining drained undrained leaving \
          new-store removed",
     ),
-    ("volume", "created set ready attached detached moving disk-moved disk-write disk-found restoring trouble removed"),
+    (
+        "volume",
+        "created set ready attached detached moving disk-moved disk-write disk-found restoring recovered trouble removed",
+    ),
     ("storage", "created set trouble trouble-over removed"),
     ("hostdev", "created set removed"),
     (
@@ -159,6 +162,9 @@ fn event_word(kind: &EventKind) -> &'static str {
         EventKind::OperationFailed(OperationKind::Backup, _) => "backup-failed",
         EventKind::OperationDone(OperationKind::Devices) => "devices-done",
         EventKind::OperationFailed(OperationKind::Devices, _) => "devices-failed",
+        EventKind::Recovering(_) => "recovering",
+        EventKind::Recovered(_) => "recovered",
+        EventKind::OperationFailed(OperationKind::Recover, _) => "recover-failed",
         EventKind::Attached(_) => "attached",
         EventKind::Detached(_) => "detached",
         EventKind::OperationDone(_) => "restore-done",

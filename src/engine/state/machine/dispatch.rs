@@ -40,6 +40,7 @@ use crate::node::platform::report_platform;
 use crate::node::votes::record_voters;
 use crate::operation::apply::{create_operation, expire_operations, operation_verb};
 use crate::queue::apply::queue_verb;
+use crate::recovery;
 use crate::scheduler::job_dispatch::settle_jobs;
 use crate::scheduler::reschedule::settle_vms;
 use crate::secret::apply::{delete_secrets_of, secret_verb};
@@ -227,6 +228,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::Catalogue { .. } => administer("catalogue/ctl"),
         Command::SettingsSet { .. } => administer("ctl"),
         Command::InviteNew { .. } => administer("nodes/new"),
+        Command::Recover { .. } => administer("nodes"),
         Command::PoolNew { .. } => administer("ipam/new"),
         Command::PoolSet { .. } | Command::PoolDelete { .. } => administer("ipam"),
         Command::UserNew { .. } | Command::UserNewWithin { .. } => administer("users/new"),
@@ -266,6 +268,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::Votes { .. }
         | Command::VmReport { .. }
         | Command::VolumeReport { .. }
+        | Command::RecoveryReport { .. }
         | Command::JobReport { .. }
         | Command::JobRuns { .. }
         | Command::JobsDue
@@ -340,6 +343,8 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::NodeClock(report) => Ok(report_clock(tx, tx.cx.node, *report)),
         Command::Node { node, verb, conditions } => node_verb(tx, *node, *verb, conditions),
         Command::NodeSet { node, changes, conditions } => set_node(tx, *node, changes, conditions),
+        Command::Recover { node, request } => recovery::apply::recover(tx, *node, request),
+        Command::RecoveryReport { vm, attempt, report } => recovery::apply::reported(tx, *vm, *attempt, report),
         Command::InviteNew { secret_sha256, role, expires_ms } => {
             nodes.invite(tx.cx, user, *secret_sha256, *role, *expires_ms)
         }

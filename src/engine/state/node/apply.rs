@@ -11,6 +11,7 @@ use crate::network::attachment::follow_nodes;
 use crate::operation;
 use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
 use crate::operation::storage_move::show_pauses_on;
+use crate::recovery;
 use crate::scheduler::capacity::capacity_freed;
 use crate::secret::keys::lose_keys_on;
 use crate::vm::constraints::check_labels;
@@ -113,6 +114,7 @@ pub(crate) fn node_verb(
         ))),
         NodeVerb::Forget => {
             check_majority_without(tx, &node)?;
+            recovery::apply::node_forgotten(tx, &node)?;
             operation::apply::node_lost(tx, id)?;
             let at = tx.moment();
             let heirs: Vec<Node> = tx.state.nodes.iter().filter(|other| other.id != id).cloned().collect();
@@ -201,6 +203,9 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     }
     if let Some(vm) = tx.state.vms.migrating_to(node.id).next() {
         return Err(Refusal::busy(format!("node '{}' is busy: vm {} is migrating to it; drain it", node.name, vm.id)));
+    }
+    if let Some(vm) = tx.state.recovering_to(node.id).first() {
+        return Err(Refusal::busy(format!("node '{}' is busy: vm {} is being recovered onto it", node.name, vm.id)));
     }
     if let Some(volume) = tx.state.volumes.on_node(node.id).next() {
         return Err(Refusal::busy(format!(

@@ -6,6 +6,7 @@ use crate::machine::transaction::Transaction;
 use crate::operation;
 use crate::operation::migration::apply::fail_migrations_of;
 use crate::operation::storage_move::show_pauses_on;
+use crate::recovery;
 use crate::vm::lifecycle::{change_vms_on, forget_health_on};
 use crate::volume::search;
 use crate::{EventKind, NodeId, Reply};
@@ -68,6 +69,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
     if node.lease.expired {
         let back = change_node(tx, tx.cx.node, EventKind::Back, |node| (node.lease, node.up) = (lease, has_agent));
         change_vms_on(tx, tx.cx.node, |vm| vm.node_back(&node.name))?;
+        recovery::apply::node_back(tx, &node)?;
         return back;
     }
     if node.up && !has_agent {
@@ -82,6 +84,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
     if let Some(node) = tx.state.nodes.all.get_mut(&tx.cx.node) {
         node.lease = lease;
     }
+    recovery::automatic::lease_renewed(tx);
     Ok(Reply::Done)
 }
 
@@ -99,6 +102,8 @@ pub(crate) fn expire_lease(tx: &mut Transaction<'_>, id: NodeId, counter: u64) -
     change_vms_on(tx, id, |vm| vm.node_lost(&node.name))?;
     forget_health_on(tx, id);
     show_pauses_on(tx, id);
+    recovery::apply::node_lost(tx, &node)?;
+    recovery::automatic::settle(tx);
     mark_jobs_lost(tx, id, "its node was lost: the node's lease expired");
     Ok(Reply::Done)
 }

@@ -249,11 +249,12 @@ fn scale_percent(value: u64, ratio_percent: u32) -> u64 {
 }
 
 impl State {
-    /// True if the node has no VMs, no jobs, no outgoing disk copies and no incoming migrations.
+    /// True if the node has no VMs, no jobs, no outgoing disk copies and no incoming migrations or recoveries.
     pub(super) fn is_node_empty(&self, id: NodeId) -> bool {
         self.vms.on_node(id).next().is_none()
             && self.vms.outgoing_disks(id).next().is_none()
             && self.vms.migrating_to(id).next().is_none()
+            && self.recovering_to(id).is_empty()
             && self.volumes.on_node(id).next().is_none()
             && self.jobs.on_node(id).next().is_none()
     }

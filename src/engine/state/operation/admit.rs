@@ -22,7 +22,7 @@ enum Part {
 fn claims(kind: OperationKind) -> &'static [Part] {
     match kind {
         Snapshot | RemoveSnapshot | Revert | Clone | WriteDisk | GrowDisk | Devices => &[Part::Layers],
-        MoveDisk | Relocate | Migrate | MoveStorage => &[Part::Location],
+        MoveDisk | Relocate | Migrate | MoveStorage | Recover => &[Part::Location],
         Backup => &[Part::Transfer],
         Restore => &[Part::Layers, Part::Transfer],
     }
@@ -66,7 +66,7 @@ pub fn admit(state: &State, vm: &Vm, kind: OperationKind) -> Result<(), Refusal>
     match kind {
         Snapshot | Revert | Backup | Restore | MoveStorage => check_node_up(state, vm),
         // They wait for the node, or check both of their nodes themselves.
-        RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate | Devices => Ok(()),
+        RemoveSnapshot | Clone | WriteDisk | GrowDisk | MoveDisk | Relocate | Migrate | Devices | Recover => Ok(()),
     }
 }
 

@@ -3,6 +3,7 @@
 use super::admit::check_cancellable;
 use super::{SavedVm, backup, disk_job, migration, restore};
 use crate::machine::transaction::Transaction;
+use crate::recovery;
 use crate::support::keyword_enum::words;
 use crate::vm::VmTransition;
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
@@ -118,6 +119,7 @@ fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmT
         Work::Migrate(_) => VmTransition::Changed(migration::fail(vm, reason)),
         Work::Backup(_) => backup::end(vm, Err(reason)),
         Work::Restore(restore) => restore::fail(tx, vm, restore, reason),
+        Work::Recover(_) => recovery::apply::cancel(tx, vm, reason),
         // They end with the VM's process.
         Work::GrowDisk | Work::Relocate(_) | Work::Devices => VmTransition::Unchanged,
     }

@@ -27,6 +27,7 @@ pub use table::{CLIENT_TIMEOUT_MS, OperationRecord, OperationState, Operations};
 pub use write::check_replaceable;
 
 use crate::event::truncate_message;
+use crate::recovery::Recovery;
 use crate::support::keyword_enum::words;
 use crate::vm::ERROR_BYTES_MAX;
 use crate::{
@@ -53,6 +54,8 @@ words!(
         /// Devices are being plugged or changed, or the VM's volumes have work.
         Devices = "devices",
         MoveStorage = "move-storage",
+        /// The VM of a lost node is restored on another one.
+        Recover = "recover",
     }
 );
 
@@ -70,6 +73,7 @@ pub enum Work {
     Restore(Restore),
     Devices,
     MoveStorage(storage_move::StorageMove),
+    Recover(Recovery),
 }
 
 /// The capacity that is reserved for a VM that is stopping in order to move.
@@ -96,6 +100,7 @@ impl Work {
             Work::Restore(_) => OperationKind::Restore,
             Work::Devices => OperationKind::Devices,
             Work::MoveStorage(_) => OperationKind::MoveStorage,
+            Work::Recover(_) => OperationKind::Recover,
         }
     }
 
@@ -122,6 +127,7 @@ impl Work {
             Work::MoveStorage(disk) => {
                 format!("moving a disk to storage {}", crate::storage::name_of(disk.to.as_deref()))
             }
+            Work::Recover(_) => "being recovered from a lost node".to_owned(),
             Work::Devices => "changing its devices or volumes".to_owned(),
         }
     }
@@ -211,6 +217,10 @@ impl VmOperations {
     pub fn restore(&self) -> Option<&Restore> {
         self.iter()
             .find_map(|operation| if let Work::Restore(restore) = &operation.work { Some(restore) } else { None })
+    }
+
+    pub fn recovery(&self) -> Option<&Recovery> {
+        self.iter().find_map(|operation| if let Work::Recover(own) = &operation.work { Some(own) } else { None })
     }
 
     pub fn relocation(&self) -> Option<Relocation> {

@@ -14,6 +14,7 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         _ => {}
     }
     follow_backup(vm);
+    crate::recovery::apply::track(tx, vm);
     super::storage_move::follow(vm);
     for id in Vec::from_iter(vm.unused_snapshots(tx.state).map(|snapshot| snapshot.id)) {
         vm.queue_removal(id);

@@ -72,6 +72,16 @@ pub(crate) fn place_stopped<'s>(state: &'s State, vm: &Vm, wanted: Option<&Node>
     best(vm).or_else(|_nowhere: Refusal| best(&vm.as_disk_only()))
 }
 
+/// Chooses the node on which a VM's lost disks are restored. One that will stay stopped needs only space for them.
+pub(crate) fn place_recovery(state: &State, vm: &Vm, pinned: Option<NodeId>, runs: bool) -> Result<NodeId, Refusal> {
+    let is_candidate = |node: &&Node| !node.lease.expired && pinned.is_none_or(|pinned| pinned == node.id);
+    let best = |vm: &Vm| rank(state, vm, state.nodes.iter().filter(is_candidate), pinned.is_some(), vm_filter_reason);
+    match best(vm) {
+        Err(_nowhere) if !runs => Ok(best(&vm.as_disk_only())?.best.id),
+        ranking => Ok(ranking?.best.id),
+    }
+}
+
 fn migration_filter_reason<'v>(state: &State, node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
     vm_filter_reason(state, node, vm).or_else(|| migration_mismatch(node, vm))
 }

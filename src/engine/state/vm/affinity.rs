@@ -41,7 +41,9 @@ impl Vm {
     /// reservation.
     pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
         let here = self.node.filter(|_| self.run.allocated_bytes > 0);
-        here.into_iter().chain(self.operations.reserved()).chain(self.migration_target())
+        let recovery = self.operations.recovery().filter(|recovery| recovery.reserved.memory_bytes > 0);
+        let recovering = recovery.map(|recovery| recovery.target);
+        here.into_iter().chain(self.operations.reserved()).chain(self.migration_target()).chain(recovering)
     }
 
     /// Each of its groups, with each node on which it counts as a member.

@@ -49,6 +49,7 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
         Some(id) => state.operations.get(id).is_some_and(|record| record.vm == vm.id && record.ended.is_none()),
         None => state.rules() < RULES_VOLUMES,
     };
+    let is_lost = |id: NodeId| state.nodes.get(id).map(|node| node.lease.expired);
     vec![
         ((1..=state.vms.last_id).contains(&vm.id.0), "its id has been allocated"),
         (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "its state is in the transition table"),
@@ -95,6 +96,12 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
             vm.migration_target()
                 .is_none_or(|to| vm.node != Some(to) && state.nodes.get(to).is_some_and(Node::is_live)),
             "it migrates to another node, which is live",
+        ),
+        (
+            vm.operations
+                .recovery()
+                .is_none_or(|own| is_lost(own.from) == Some(true) && is_lost(own.target) == Some(false)),
+            "it is recovered from a lost node, onto one that is not",
         ),
         (vm.operations.disk_move().is_none() || !is_running, "a running VM has no disk move"),
         ((vm.run.allocated_bytes > 0) == (vm.run.allocated_cpus > 0), "memory and CPUs are allocated together"),

@@ -150,6 +150,7 @@ pub struct Vm {
     pub instance_id: Option<Arc<str>>,
     /// One for each plan that saves it.
     pub backups: Vec<BackupRecord>,
+    pub recovery: Option<Arc<crate::recovery::RecoveryRecord>>,
     pub ssh_key_changes: Option<Arc<ssh_keys::SshKeyChanges>>,
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
@@ -218,6 +219,7 @@ impl Vm {
             userdata: None,
             instance_id: None,
             backups: Vec::new(),
+            recovery: None,
             ssh_key_changes: None,
             ip: Some(ip),
             volume: Volume::default(),
@@ -247,7 +249,9 @@ impl Vm {
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() || self.operations.has(OperationKind::Devices) => false,
-            _ if self.operations.has(OperationKind::MoveStorage) => false,
+            _ if self.operations.has(OperationKind::MoveStorage) || self.operations.has(OperationKind::Recover) => {
+                false
+            }
             _ if self.operations.disk_job().is_some() && self.node.is_some() => false,
             (_, ActualState::Running) if self.operations.migration().is_some() => false,
             (DesiredState::Running, ActualState::Running) | (DesiredState::Paused, ActualState::Paused) => true,
@@ -318,6 +322,7 @@ impl Vm {
             .chain(on_disk_source)
             .chain(self.migration_target().map(|node| (node, compute.plus(disk))))
             .chain(reserved.filter(|_| !is_late))
+            .chain(self.operations.recovery().map(|recovery| (recovery.target, recovery.reserved)))
             .filter(|(_, allocation)| *allocation != Allocation::default())
     }
 
@@ -369,7 +374,7 @@ impl Vm {
             allocated_bytes: spec.memory_bytes,
             allocated_cpus: spec.cpus,
             started_spec,
-            fenced: self.spec.ha == HaPolicy::Restart,
+            fenced: self.spec.ha != HaPolicy::Stay,
             unfenced_before: is_restart && (self.run.unfenced_before || !self.run.fenced),
             stop_grace_ms: self.spec.grace_ms,
             hardware: self.run.hardware.take(),

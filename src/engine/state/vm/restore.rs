@@ -21,6 +21,7 @@ impl Vms {
             let mut vm = Vm::clone(vm);
             vm.abandon_operations("the cluster was restored from a backup");
             operations.follow(&mut vm, at);
+            vm.recovery.take_if(|record| !record.is_done());
             // The deadline may have been lifted after the backup.
             if vm.expires_at_ms.take().is_some() {
                 Arc::make_mut(&mut vm.spec).expires_ms = None;

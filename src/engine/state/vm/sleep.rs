@@ -58,7 +58,9 @@ impl Vm {
     /// True if a sleeper must not wait on a lost node for its next client: its ports or its reservation were there.
     pub(super) fn wakes_to_fail_over(&self) -> bool {
         let needs_node = self.spec.serving.reserve != Some(false) || self.publishes_tcp();
-        self.is_asleep() && self.spec.ha == HaPolicy::Restart && needs_node && self.operations.disk_move().is_none()
+        // With a local disk, a recovery starts it.
+        let fails_over = self.spec.ha != HaPolicy::Stay && !self.has_local_disk();
+        self.is_asleep() && fails_over && needs_node && self.operations.disk_move().is_none()
     }
 
     pub fn publishes_tcp(&self) -> bool {
@@ -66,7 +68,7 @@ impl Vm {
     }
 
     /// Turns a sleep into a suspend, which no client ends. Returns false if there was none.
-    pub(super) fn forbid_wake(&mut self) -> bool {
+    pub(crate) fn forbid_wake(&mut self) -> bool {
         let saved = self.volume.snapshots.iter_mut().filter_map(|snapshot| snapshot.memory.as_mut());
         let mut was_sleep = false;
         for memory in saved.chain(self.resume.as_mut().map(|resume| &mut resume.memory)) {

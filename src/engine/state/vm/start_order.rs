@@ -59,6 +59,24 @@ impl Vm {
         names.find(|name| state.predecessor(&self.owner, name).is_some_and(|other| !other.is_serving(state)))
     }
 
+    /// True if a VM that its start has to wait for, directly or through others, is being recovered. That can take
+    /// longer than a start waits otherwise.
+    pub fn awaits_recovery_of_others(&self, state: &State) -> bool {
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![self];
+        while let Some(vm) = pending.pop() {
+            for other in vm.spec.service.after.iter().filter_map(|name| state.predecessor(&vm.owner, name)) {
+                if other.awaits_recovery() {
+                    return true;
+                }
+                if other.actual == ActualState::Starting && seen.insert(other.id) {
+                    pending.push(other);
+                }
+            }
+        }
+        false
+    }
+
     fn is_serving(&self, state: &State) -> bool {
         let has_live_node = self.node.and_then(|id| state.nodes.get(id)).is_some_and(Node::is_live);
 

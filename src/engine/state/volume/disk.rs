@@ -99,7 +99,10 @@ impl Vm {
             contents: self.volume.contents.clone(),
             storage: self.volume.shared_storage.clone(),
             node: self.disk_node(),
-            expected_on: [self.disk_node(), self.node, self.migration_target()].into_iter().flatten().collect(),
+            expected_on: [self.disk_node(), self.node, self.migration_target(), self.recovery_target_of(None)]
+                .into_iter()
+                .flatten()
+                .collect(),
             storage_move: self.storage_move_of(None),
             bytes: self.spec.disk_bytes,
             image: self.boot.clone().map(|image| (self.first_image().to_owned(), image)),
@@ -129,6 +132,7 @@ impl NamedVolume {
         let vm = self.vm.and_then(|id| state.vms.get(id));
         let taken = self.layers.iter().filter(|layer| layer.vm.is_some() && layer.stored_bytes.is_some());
         let write = self.work.as_ref().filter(|work| work.task == VolumeTask::Write);
+        let arriving = vm.map(|vm| [vm.migration_target(), vm.recovery_target_of(Some(self.id))]);
         Disk {
             key: DiskKey::Named(self.id),
             name: format!("volume '{}'", self.name),
@@ -139,7 +143,7 @@ impl NamedVolume {
             contents: self.contents.clone(),
             storage: self.shared_storage.clone(),
             node: self.node,
-            expected_on: self.nodes().chain(vm.and_then(|vm| vm.migration_target())).collect(),
+            expected_on: self.nodes().chain(arriving.into_iter().flatten().flatten()).collect(),
             storage_move: vm.and_then(|vm| vm.storage_move_of(Some(self.id))),
             bytes: Some(self.settings.bytes),
             image: None,

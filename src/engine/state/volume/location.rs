@@ -34,14 +34,18 @@ pub(crate) fn check_storage(spec: &VmSpec, shared_storage: Option<&Arc<str>>) ->
         return Ok(());
     }
     Err(Refusal::invalid(
-        "invalid ha=restart: the disk is stored on one node and is unavailable if that node is lost; leave out ha=, \
-         or use another storage from storage/list",
+        "invalid ha=restart: the disk is stored on one node and is unavailable if that node is lost; use ha=restore, \
+         or another storage from storage/list",
     ))
 }
 
 impl Vm {
     /// The node that its disk ties it to, or else its first local volume.
     pub(crate) fn pinned_node(&self, state: &State) -> Option<NodeId> {
+        if let Some(recovery) = self.operations.recovery() {
+            // It must not start before the recovery has ended, not even for a drain.
+            return Some(recovery.from);
+        }
         let local = state.volumes.attached_to(self).filter(|volume| volume.is_local() && !self.has_local_disk());
         let staying = local.filter_map(|volume| volume.node).find(|node| !state.nodes.is_evacuating_disks(*node));
         self.disk_pin(state).or(staying)

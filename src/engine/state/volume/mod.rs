@@ -68,6 +68,12 @@ impl DiskId {
     pub(crate) fn successor(self, now: HybridTime) -> DiskId {
         DiskId { since: now.0.max(self.since.saturating_add(1)), copy: 0 }
     }
+
+    /// The `since` of the volume that a recovery puts in this one's place. All attempts share it, so that a node can
+    /// tell an abandoned one from the log alone.
+    pub fn since_after_recovery(self) -> u64 {
+        self.since.saturating_add(1)
+    }
 }
 
 /// What the log knows about a volume's data.

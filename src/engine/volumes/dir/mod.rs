@@ -10,6 +10,7 @@ mod export;
 mod files;
 mod fork;
 pub mod format;
+mod former;
 mod merge;
 
 mod owner;
@@ -70,6 +71,7 @@ impl VolumeDriver for DirDriver {
             Origin::Image { bytes } => create::from_image(&Files::of(volume), bytes).await,
             Origin::ImageCopy => create::copy_image(&Files::of(volume)).await,
             Origin::Snapshot(source, id) => create::from_snapshot(&Files::of(volume), Files::of(source), id).await,
+            Origin::Former(source) => former::create(&Files::of(volume), &Files::of(source)).await,
         }
     }
 

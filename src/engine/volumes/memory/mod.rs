@@ -110,6 +110,21 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>> {
     Ok((!bytes.is_empty()).then(|| serde_json::from_slice(bytes)).transpose().map_err(io::Error::from)?)
 }
 
+async fn uploaded_blocks(mut data: Chunks<'_>) -> Result<Blocks> {
+    let mut length = 0;
+    let mut start = Vec::new();
+    while let Some(chunk) = data.try_next().await? {
+        length += chunk.len() as u64;
+        if length <= ENCODED_BYTES_MAX as u64 {
+            start.extend_from_slice(&chunk);
+        }
+    }
+    match serde_json::from_slice::<MemoryVolume>(&start) {
+        Ok(volume) => volume.view(None),
+        Err(_) => Ok(Blocks::from([(0, length)])),
+    }
+}
+
 #[async_trait]
 impl VolumeDriver for MemoryDriver {
     async fn inspect(&self, volume: &VolumeRef) -> Result<Data> {
@@ -130,6 +145,11 @@ impl VolumeDriver for MemoryDriver {
             Origin::Image { bytes } => {
                 let uses_image = volume.image.as_ref().is_some_and(|(image, _)| image.format != DiskFormat::Iso);
                 (uses_image, Layer::new(bytes, Blocks::new()))
+            }
+            Origin::Former(source) => {
+                self.pause().await;
+                let source = self.get(source).await?;
+                (false, Layer::new(source.active.disk_bytes, source.view(None)?))
             }
             Origin::ImageCopy => (false, Layer::default()),
             Origin::Snapshot(source, id) => {
@@ -172,10 +192,9 @@ impl VolumeDriver for MemoryDriver {
         Ok(())
     }
 
-    /// Block 0 gets the number of bytes, and nothing else is kept.
+    /// An encoded volume keeps its blocks. Of any other data, block 0 gets the number of bytes.
     async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
-        let length = data.try_fold(0, |length, chunk| std::future::ready(Ok(length + chunk.len() as u64))).await?;
-        let uploaded = Prepared::Uploaded(id, Layer::new(bytes, [(0, length)].into()));
+        let uploaded = Prepared::Uploaded(id, Layer::new(bytes, uploaded_blocks(data).await?));
         self.edit(volume, |slot| slot.prepared = Some(uploaded)).await
     }
 

@@ -33,6 +33,7 @@ pub(super) async fn run(volume: &VolumeRef, from: Origin<'_>) -> Result<()> {
             partial.grow(bytes).await?;
         }
         (Origin::ImageCopy, _) => import(&partial, &mut dir::read_image(volume).await?).await?,
+        (Origin::Former(_), _) => return Err(crate::VolumeError::invalid("only a local volume can keep an old disk")),
         (Origin::Snapshot(source, id), base) => {
             let source = namespace(source)?;
             if volume.named.is_none() {

@@ -66,9 +66,12 @@ impl VmActor {
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
         let mut retry = Retry::new();
         let disk = vm.disk();
-        let _writer = self.shared.volumes.lock(disk.key).await;
-        let open = &self.shared.options.open_remote_disk;
-        while let Err(reason) = transfer::fetch(&self.shared.volumes, &disk, disk_move.copy, open).await {
+        // The lock is free between attempts, because a kept volume may have to clear the place first.
+        let fetch = || async {
+            let _writer = self.shared.volumes.lock(disk.key).await;
+            transfer::fetch(&self.shared.volumes, &disk, disk_move.copy, &self.shared.options.open_remote_disk).await
+        };
+        while let Err(reason) = fetch().await {
             blixard_util::info!(vm = %self.id, from = %disk_move.from, %reason, "disk fetch failed; retrying");
             if let Some(reason) = retry.reason_to_show(&reason) {
                 let reason =

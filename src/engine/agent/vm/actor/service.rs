@@ -29,21 +29,33 @@ impl VmActor {
 
     /// Waits until the VMs of `after=` serve, the start is cancelled, or the time is up.
     pub(super) async fn await_predecessors(&mut self, generation: u64, stop: &CancellationToken) -> Result<(), String> {
-        let deadline = Instant::now() + AFTER_TIMEOUT;
+        let mut deadline = Instant::now() + AFTER_TIMEOUT;
         while let Some(name) = self.awaited_vm(generation) {
             self.set_condition(Condition::AwaitingVm { name: name.clone() }).await?;
+            let awaits_recovery = self.awaits_recovery();
+            let has_changed =
+                || self.awaited_vm(generation).as_ref() != Some(&name) || self.awaits_recovery() != awaits_recovery;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                () = until(&self.shared.engine, || self.awaited_vm(generation).as_ref() != Some(&name)) => {}
-                () = sleep_until(deadline) => {
+                () = until(&self.shared.engine, has_changed) => {}
+                () = sleep_until(deadline), if !awaits_recovery => {
                     blixard_util::warn!(vm = %self.id, name, "starting although the vm of after= is not ready");
                     self.overdue_generation = generation;
                     break;
                 }
             }
+            if awaits_recovery {
+                // A restore takes as long as its disks need, so the time counts from its end.
+                deadline = Instant::now() + AFTER_TIMEOUT;
+            }
         }
         self.clear_condition().await
+    }
+
+    fn awaits_recovery(&self) -> bool {
+        let state = self.shared.engine.state();
+        state.vms.get(self.id).is_some_and(|vm| vm.awaits_recovery_of_others(&state))
     }
 
     fn awaited_vm(&self, generation: u64) -> Option<String> {

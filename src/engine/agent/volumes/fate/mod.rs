@@ -33,6 +33,8 @@ pub(crate) enum Occasion {
     Receive(Label),
     /// A move to another storage fills the place, or has left it unused.
     MoveStorage,
+    /// A kept volume has taken over the data of this disk, which a recovery has replaced.
+    HandOver,
 }
 
 /// What the log says about a place.
@@ -41,6 +43,8 @@ pub(super) struct Logged {
     pub(super) disk: Option<Disk>,
     /// The log has a tombstone for the data that was found.
     pub(super) was_deleted: bool,
+    /// A kept volume has yet to take over the data, which a recovery has replaced elsewhere.
+    pub(super) is_awaited: bool,
     /// The place is named only by a number, which a VM may get again.
     pub(super) is_reusable: bool,
     /// No VM has had that number yet.
@@ -57,6 +61,10 @@ pub(super) struct Found {
 }
 
 pub(super) fn fate(log: &Logged, node: NodeId, found: Found, occasion: Occasion) -> Fate {
+    if log.is_awaited && occasion != Occasion::HandOver {
+        // It has the only copy of the writes since the backup.
+        return if injected(Mutant::RecoveryOldDeleted) { Fate::Delete } else { Fate::Keep };
+    }
     let Some(disk) = &log.disk else {
         // Work on a disk that has just been deleted leaves it to the sweep.
         return if occasion == Occasion::Sweep { without_record(log, found) } else { Fate::Keep };
@@ -78,6 +86,8 @@ pub(super) fn fate(log: &Logged, node: NodeId, found: Found, occasion: Occasion)
             delete_if(is_earlier_attempt || is_obsolete(log, disk, node, found.label))
         }
         Occasion::MoveStorage => in_storage_move(disk, node, found),
+        Occasion::HandOver if log.is_awaited && is_own => Fate::Delete,
+        Occasion::HandOver => Fate::Keep,
     }
 }
 
@@ -153,6 +163,10 @@ fn is_obsolete(log: &Logged, disk: &Disk, node: NodeId, label: Labelled) -> bool
     if label.vm_created != disk.created || disk.bytes.is_none() {
         // It belongs to another VM with this number, or to a disk that the log has lost.
         return log.was_deleted;
+    }
+    if label.is_incoming && label.disk.since == disk.id.since_after_recovery() {
+        // A recovery has filled it from a backup, and has not switched to it.
+        return label.disk.copy <= log.seq && disk.node != Some(node);
     }
     if label.disk.since != disk.id.since {
         return is_deleted_here && Some(label.disk) == disk.found_as;

@@ -55,6 +55,19 @@ const TABLE: &str = "
     receive  arriving             unlabelled    SetAside
     receive  here                 incoming      Keep
     receive  nowhere              older         Keep
+    sweep    arriving             recovered     Keep
+    sweep    there                recovered     Delete
+    sweep    nowhere              recovered     Keep
+    sweep    there                confirmed     Keep
+    receive  arriving             recovered     Delete
+    sweep    there,awaited        older         Keep
+    sweep    there,awaited        incoming      Keep
+    sweep    unknown,reusable,awaited current   Keep
+    sweep    unknown,tombstone,awaited current  Keep
+    receive  arriving,awaited     older         Keep
+    hand-over here,awaited        current       Delete
+    hand-over here,awaited        foreign       Keep
+    hand-over here                current       Keep
     move     here                 incoming      Keep
     move     here,copying         incoming      Delete
     move     here,copying         older         SetAside
@@ -73,6 +86,8 @@ fn found(word: &str) -> Found {
         "newer" => Labelled::As(label(5, 30, false)),
         "incoming" => Labelled::As(label(5, 30, true)),
         "unlogged" => Labelled::As(label(5, 200, true)),
+        "recovered" => Labelled::As(label(6, 40, true)),
+        "confirmed" => Labelled::As(label(6, 40, false)),
         "given-up" => Labelled::As(label(0, 0, false)),
         "foreign" => Labelled::As(Label { vm_created: 6, ..label(5, 10, false) }),
         "malformed" => Labelled::Malformed,
@@ -125,7 +140,14 @@ fn logged(key: DiskKey, words: &str) -> Logged {
         deleter: has("deleting").then_some(HERE),
     };
     let disk = (!has("unknown")).then_some(disk);
-    Logged { disk, was_deleted: has("tombstone"), is_reusable: has("reusable"), is_future: false, seq: 100 }
+    Logged {
+        disk,
+        was_deleted: has("tombstone"),
+        is_awaited: has("awaited"),
+        is_reusable: has("reusable"),
+        is_future: false,
+        seq: 100,
+    }
 }
 
 #[test]
@@ -138,6 +160,7 @@ fn each_case_has_its_fate() {
             "create" => Occasion::Create,
             "replace" => Occasion::Replace { is_all_known: true },
             "receive" => Occasion::Receive(label(5, 30, true)),
+            "hand-over" => Occasion::HandOver,
             _ => Occasion::MoveStorage,
         };
         for key in [DiskKey::Root(VmId(1)), DiskKey::Named(VolumeId(1))] {

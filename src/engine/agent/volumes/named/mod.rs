@@ -1,6 +1,7 @@
 //! The work that the log gives to a named volume itself. A VM's actor includes its volumes in its starts, snapshots and
 //! migrations. The log keeps the two apart, and a volume's lock covers their cleanups.
 
+mod former;
 pub(crate) mod reconciler;
 pub(crate) mod work;
 

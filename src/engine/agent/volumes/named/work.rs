@@ -1,5 +1,6 @@
 //! The work of a named volume: creating, fetching and replacing it, and merging a layer. Each can be repeated.
 
+use super::former::take_over;
 use crate::follow::until;
 use crate::instances::Instances;
 use crate::operations::transfer::{self, OpenRemoteDisk};
@@ -99,6 +100,10 @@ impl Worker {
             VolumeTask::Create(VolumeOrigin::Image(ref name)) => self.copy_image(disk, place, name).await?,
             VolumeTask::Create(VolumeOrigin::Snapshot { vm, snapshot, volume }) => {
                 stored_bytes = clone::run(volumes, disk, place, clone::Source { vm, snapshot, volume }).await?;
+            }
+            VolumeTask::Create(VolumeOrigin::Former(ref former)) => {
+                let layers = take_over(volumes, &self.records, disk, place, former).await?;
+                return Ok(VolumeReport::Kept { work: work.id, layers });
             }
             VolumeTask::Move { .. } => {
                 transfer::fetch(volumes, disk, work.id, &self.open_remote_disk)

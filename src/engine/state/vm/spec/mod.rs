@@ -50,6 +50,10 @@ const CHECK_GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The bounds of `check-rise=` and `check-fall=`.
 const CHECK_ROUNDS: RangeInclusive<u8> = 1..=100;
 const EXPIRES_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
+const MAX_LOSS_MS: RangeInclusive<u64> = 1_000..=365 * 86_400_000;
+const RESTORE_AFTER_MS: RangeInclusive<u64> = 0..=86_400_000;
+/// A server with much memory takes several minutes to reboot.
+const RESTORE_AFTER_DEFAULT_MS: u64 = 600_000;
 const SNAPSHOT_EVERY_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
 /// It is below the limit of the chain, because a new snapshot is taken before the oldest is removed.
 const SNAPSHOT_KEEP: RangeInclusive<u8> = 1..=30;
@@ -197,6 +201,12 @@ spec_and_changes! {
         pub uuid: Option<String> = None => Option<String>,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub hostdevs: Vec<String> = Vec::new() => Option<Vec<String>>,
+        /// The greatest age, at the loss of its node, of a backup that `ha=restore` may use.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub max_loss_ms: Option<u64> = None => Option<u64>,
+        /// See [`VmSpec::restore_wait_ms`].
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub restore_after_ms: Option<u64> = None => Option<u64>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
@@ -228,7 +238,18 @@ impl VmSpec {
         self.service.check()?;
         self.serving.check()?;
         self.check_expiry()?;
+        if self.ha == HaPolicy::Restore && self.max_loss_ms.is_none() {
+            return Err(Refusal::invalid(
+                "invalid ha=restore: it leaves behind the writes since the last backup; add max-loss=, such as \
+                 max-loss=10m, for the oldest backup that it may use",
+            ));
+        }
         self.check_nics()
+    }
+
+    /// How long `ha=restore` waits for a lost node.
+    pub fn restore_wait_ms(&self) -> u64 {
+        self.restore_after_ms.unwrap_or(RESTORE_AFTER_DEFAULT_MS)
     }
 
     /// Checks that a grace period is within [`GRACE_MS`] (EINVAL).
@@ -242,6 +263,7 @@ impl VmSpec {
         VmSpec::ATTRIBUTES
             .since(self, ENTRY_FORMAT_MIN)
             .max(values)
+            .max(ha_since(self.ha))
             .max(checks_since(&self.checks))
             .max(egress_since(&self.egress))
             .max(secrets_since(&self.service.secrets))
@@ -349,6 +371,7 @@ impl SpecChanges {
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
         let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
         let attributes = attributes.max(secrets_since(self.service.secrets.as_deref().unwrap_or_default()));
+        let attributes = attributes.max(ha_since(self.ha.unwrap_or_default()));
         if !self.list_edits.is_empty() {
             return attributes.max(RULES_CALLS);
         }
@@ -370,6 +393,10 @@ fn values_since(publish: &[PortForward], allow: &[AllowRule], ssh_keys: &[String
         || allow.iter().any(|rule| rule.further_ports > 0)
         || !ssh_keys.iter().all(|key| ssh_key::is_plain(key));
     if is_newer { RULES_VOLUMES } else { ENTRY_FORMAT_MIN }
+}
+
+fn ha_since(policy: HaPolicy) -> u8 {
+    if policy == HaPolicy::Restore { RULES_CALLS } else { ENTRY_FORMAT_MIN }
 }
 
 fn egress_since(rules: &[EgressRule]) -> u8 {
@@ -416,5 +443,7 @@ words!(
         Stay = "stay",
         /// Its node kills it on failing to renew the lease, and it is started on another node.
         Restart = "restart",
+        /// It is killed in the same way, and after a wait its local disks are restored on another node.
+        Restore = "restore",
     }
 );

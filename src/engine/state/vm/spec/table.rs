@@ -8,7 +8,8 @@ use super::syntax::{
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
-    IOPS, MEMORY_BYTES, Os, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SpecChanges, UNIT_BYTES, VmSpec,
+    IOPS, MAX_LOSS_MS, MEMORY_BYTES, Os, RESTORE_AFTER_MS, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP,
+    SpecChanges, UNIT_BYTES, VmSpec,
 };
 use crate::TreeAccess;
 use crate::attr_table::syntax::Repeated;
@@ -104,7 +105,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "ha",
         settable!(ha, Keyword(HaPolicy::WORDS)),
-        "if its node is lost: stay, or restart on another one (not with a local disk)",
+        "if its node is lost: stay, restart on another one (not with a local disk), or restore its last backup there",
     )
     .at_next_start()
     .dropped_by(TRIALS),
@@ -451,6 +452,23 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .since(RULES_CALLS)
         .json_key("hostdevs")
         .dropped_by(COPIES),
+    row(
+        "max-loss",
+        settable!(max_loss_ms, Optional(Duration(MAX_LOSS_MS))),
+        "the most that ha=restore may leave behind: the age of the backup when the node was lost",
+    )
+    .since(RULES_CALLS)
+    .json_key("max_loss_ms")
+    .dropped_by(TRIALS),
+    row(
+        "restore-after",
+        settable!(restore_after_ms, Optional(Duration(RESTORE_AFTER_MS))),
+        "how long ha=restore waits for a lost node; make it longer than a reboot",
+    )
+    .since(RULES_CALLS)
+    .default_text("10m")
+    .json_key("restore_after_ms")
+    .dropped_by(TRIALS),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

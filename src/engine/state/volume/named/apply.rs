@@ -85,6 +85,7 @@ pub(crate) fn volume_verb(
             return Err(volume.busy("it is being copied; wait for that"));
         }
         VolumeVerb::Delete => {
+            volume.check_not_awaiting_node(tx.state)?;
             volume.check_unprotected()?;
             volume.check_detached()?;
             remove_volume(tx, &volume);

@@ -37,6 +37,9 @@ pub(crate) fn attach(
         )));
     }
     volume.check_usable()?;
+    if volume.awaits_old_disk() {
+        return Err(volume.busy("its node has yet to take over the old disk; see its status"));
+    }
     if let Some(node) = volume.node.and_then(|id| tx.state.nodes.get(id))
         && volume.is_local()
         && !node.is_live()

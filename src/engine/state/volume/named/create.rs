@@ -90,7 +90,7 @@ fn follow_origin(state: &State, new: &mut NamedVolume, origin: &VolumeOrigin, is
     let source = match *origin {
         VolumeOrigin::Snapshot { volume: Some(id), .. } => state.volumes.existing(id)?.shared_storage,
         VolumeOrigin::Snapshot { vm, .. } => state.vms.existing(vm)?.volume.shared_storage,
-        VolumeOrigin::Empty | VolumeOrigin::Image(_) => return Ok(()),
+        VolumeOrigin::Empty | VolumeOrigin::Image(_) | VolumeOrigin::Former(_) => return Ok(()),
     };
     if source == new.shared_storage || !is_ceph(source.as_deref()) && !is_ceph(new.shared_storage.as_deref()) {
         return Ok(());
@@ -183,8 +183,13 @@ fn node_to_read(state: &State, volume: &NamedVolume) -> Result<NodeId, Refusal> 
 }
 
 pub(super) fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<NamedVolume, Refusal> {
-    Ok(NamedVolume {
-        id: tx.state.volumes.next_id()?,
+    tx.state.volumes.check_count()?;
+    Ok(unchecked_draft(tx, name, owner))
+}
+
+pub(crate) fn unchecked_draft(tx: &Transaction<'_>, name: &str, owner: &str) -> NamedVolume {
+    NamedVolume {
+        id: tx.state.volumes.next_id(),
         name: name.into(),
         owner: owner.into(),
         settings: VolumeSettings::default(),
@@ -206,7 +211,8 @@ pub(super) fn draft(tx: &Transaction<'_>, name: &str, owner: &str) -> Result<Nam
         is_copy_for_vm: false,
         stays_in_drain: false,
         inherited_identity: None,
-    })
+        kept: None,
+    }
 }
 
 /// A new volume that is plugged into a stopped VM. If the name is taken, it gets the VM's number or a higher one.

@@ -27,8 +27,9 @@ pub use report::VolumeReport;
 pub use restore::SavedVolume;
 pub use table::NamedVolumes;
 
+use crate::recovery::{FormerDisk, Kept};
 use crate::support::keyword_enum::words;
-use crate::{Contents, DiskId, NodeId, OperationId, SnapshotId, Usage, Vm, VmId, VolumeId};
+use crate::{Contents, DiskId, NodeId, OperationId, SnapshotId, State, Usage, Vm, VmId, VolumeId};
 use blixard_text::{Refusal, name};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -84,6 +85,9 @@ pub struct NamedVolume {
     /// The identity of the missing volume whose place it has taken in a restore.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub inherited_identity: Option<Arc<str>>,
+    /// It is the old disk of a VM that was recovered from a backup.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub kept: Option<Arc<Kept>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -168,6 +172,8 @@ pub enum VolumeOrigin {
         snapshot: SnapshotId,
         volume: Option<VolumeId>,
     },
+    /// The files that a recovery has left on the volume's node.
+    Former(Box<FormerDisk>),
 }
 
 words!(
@@ -240,6 +246,15 @@ impl NamedVolume {
         if self.is_protected { Err(self.busy("it is protected; 'set protect=no' first")) } else { Ok(()) }
     }
 
+    /// Fails for a kept volume whose node has not returned. Only this record tells that node what the files are.
+    fn check_not_awaiting_node(&self, state: &State) -> Result<(), Refusal> {
+        let Some(node) = self.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
+        if self.awaits_old_disk() && !node.is_live() {
+            return Err(self.busy(&format!("it waits for node '{}'; if that never returns, forget it", node.name)));
+        }
+        Ok(())
+    }
+
     pub fn check_idle(&self) -> Result<(), Refusal> {
         if self.work.is_some() { Err(self.busy(&format!("it is {}; wait for that", self.state()))) } else { Ok(()) }
     }
@@ -272,12 +287,16 @@ impl NamedVolume {
     }
 
     fn usage(&self) -> Usage {
+        if self.awaits_old_disk() {
+            // Its owner can neither use nor delete it yet.
+            return Usage::default();
+        }
         let lasting = self.layers.iter().filter(|layer| !layer.is_temporary);
         let sizes = lasting.map(|layer| layer.stored_bytes.unwrap_or(layer.disk_bytes));
         Usage { disk_bytes: sizes.fold(self.settings.bytes, u64::saturating_add), ..Usage::default() }
     }
 
-    fn begin(&mut self, task: VolumeTask, seq: u64) {
+    pub(crate) fn begin(&mut self, task: VolumeTask, seq: u64) {
         self.work = Some(VolumeWork { id: seq, task, operation: None, is_irreversible: false });
     }
 

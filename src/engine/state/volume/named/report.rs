@@ -48,14 +48,19 @@ pub enum VolumeReport {
         round: u64,
         found: Option<FoundVolume>,
     },
+    /// A kept volume has taken over its old disk, which had these layers.
+    Kept {
+        work: u64,
+        layers: Vec<FoundSnapshot>,
+    },
 }
 
 pub(crate) fn volume_report(tx: &mut Transaction<'_>, id: VolumeId, report: &VolumeReport) -> Result<Reply, Refusal> {
-    use VolumeReport::{Done, Failed, Missing, Prepared, Searched, Stalled, Taken, Writing};
+    use VolumeReport::{Done, Failed, Kept, Missing, Prepared, Searched, Stalled, Taken, Writing};
     let mut volume = tx.state.volumes.existing(id)?;
     let node = tx.cx.node;
     let is_current = match report {
-        Prepared { work } | Done { work, .. } | Failed { work, .. } | Stalled { work, .. } => {
+        Prepared { work } | Done { work, .. } | Failed { work, .. } | Stalled { work, .. } | Kept { work, .. } => {
             volume.work.as_ref().is_some_and(|own| own.id == *work) && volume.target().or(volume.node) == Some(node)
         }
         Writing | Taken { .. } | Missing { .. } => volume.node == Some(node),
@@ -80,6 +85,12 @@ pub(crate) fn volume_report(tx: &mut Transaction<'_>, id: VolumeId, report: &Vol
             None
         }
         Done { stored_bytes, .. } => volume.work_done(*stored_bytes, tx.cx.seq),
+        Kept { layers, .. } => {
+            FoundSnapshot::check_all(layers)?;
+            let event = volume.work_done(0, tx.cx.seq);
+            volume.layers = layers.iter().map(|found| volume.found_layer(found, &[])).collect();
+            event
+        }
         Failed { reason, .. } => Some(volume.work_failed(reason)),
         Stalled { reason, .. } => Some(volume.record_error(reason)),
         Taken { layer, stored_bytes } => {
@@ -225,6 +236,7 @@ impl fmt::Display for VolumeReport {
             VolumeReport::Failed { work, .. } => write!(f, "failed work={work}"),
             VolumeReport::Stalled { work, .. } => write!(f, "stalled work={work}"),
             VolumeReport::Taken { layer, .. } => write!(f, "taken layer={layer}"),
+            VolumeReport::Kept { work, .. } => write!(f, "kept work={work}"),
             VolumeReport::Missing { .. } => f.write_str("missing"),
             VolumeReport::Searched { found, .. } => f.write_str(if found.is_some() { "found" } else { "not-found" }),
         }

@@ -153,6 +153,7 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
     }
     let unused = volume.layers.iter().find(|layer| layer.vm.is_none() && !layer.is_stuck)?;
     if volume.state() == VolumeState::Ready
+        && !volume.keeps_layers()
         && !state.volumes.is_read(volume.id)
         && vm.is_none_or(|vm| allows_merge(state, vm, volume))
     {
@@ -215,6 +216,10 @@ fn writer(state: &State, volume: &NamedVolume, vm: Option<&Vm>) -> Option<NodeId
 /// Starts, redirects or cancels the move of a local volume.
 fn follow(state: &State, volume: &mut NamedVolume, vm: Option<&Vm>, seq: u64) -> Option<EventKind> {
     let from = volume.node?;
+    if vm.is_some_and(|vm| vm.recovery_target_of(Some(volume.id)).is_some()) {
+        // Its node is lost, and a move would compete with the recovery for the place on the target.
+        return None;
+    }
     let is_evacuated = state.nodes.is_evacuating_disks(from);
     if volume.state() == VolumeState::Failed && is_evacuated && vm.is_none_or(|vm| vm.operations.restore().is_none()) {
         // It has no data to move.

@@ -3,7 +3,7 @@
 use super::{Layer, NamedVolume};
 use crate::machine::transaction::Moment;
 use crate::operation::Operations;
-use crate::support::index::{Counts, Sums, differences};
+use crate::support::index::{Counts, Sums, differences, update_index};
 use crate::user::usage::UsageByOwner;
 use crate::vm::device::PlugPhase;
 use crate::volume::deleted::TOMBSTONES_MAX;
@@ -27,6 +27,8 @@ pub struct NamedVolumes {
     by_vm: OrdSet<(VmId, VolumeId)>,
     /// The volumes that are on each node, or are moving there.
     by_node: OrdSet<(NodeId, VolumeId)>,
+    /// The old disks of each VM that was recovered.
+    kept: OrdSet<(VmId, VolumeId)>,
     /// The copies that are being made of each volume.
     readers: Counts<VolumeId>,
     by_owner: UsageByOwner,
@@ -126,6 +128,14 @@ impl NamedVolumes {
         self.by_vm.range((vm, VolumeId(0))..=(vm, VolumeId(u64::MAX))).filter_map(|(_, id)| self.get(*id))
     }
 
+    pub fn all_kept(&self) -> impl Iterator<Item = &NamedVolume> {
+        self.kept.iter().filter_map(|(_, id)| self.get(*id))
+    }
+
+    pub(crate) fn kept_from(&self, vm: VmId) -> impl Iterator<Item = &NamedVolume> {
+        self.kept.range((vm, VolumeId(0))..=(vm, VolumeId(u64::MAX))).filter_map(|(_, id)| self.get(*id))
+    }
+
     /// True while another volume is being copied from one of its layers.
     pub(crate) fn is_read(&self, id: VolumeId) -> bool {
         self.readers.get(&id) > 0
@@ -143,11 +153,15 @@ impl NamedVolumes {
         self.shared_bytes.get(storage)
     }
 
-    pub(super) fn next_id(&self) -> Result<VolumeId, Refusal> {
+    pub(super) fn check_count(&self) -> Result<(), Refusal> {
         if self.records.all.len() >= VOLUMES_MAX {
             return Err(Refusal::no_space(format!("no capacity: the limit of {VOLUMES_MAX} volumes is reached")));
         }
-        Ok(VolumeId(self.records.last_id + 1))
+        Ok(())
+    }
+
+    pub(super) fn next_id(&self) -> VolumeId {
+        VolumeId(self.records.last_id + 1)
     }
 
     pub(super) fn are_indexes_right(&self) -> bool {
@@ -206,6 +220,8 @@ impl NamedVolumes {
                 self.local_bytes.update(None, new.is_local().then(|| (node, new.space_bytes())));
             }
         }
+        let kept = |volume: &NamedVolume| Some((volume.kept.as_ref()?.vm.id, volume.id));
+        update_index(&mut self.kept, old.and_then(kept), new.and_then(kept));
         let source = |volume: &NamedVolume| volume.source()?.2;
         self.readers.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(|old| (&*old.owner, old.usage())), new.map(|new| (&*new.owner, new.usage())));

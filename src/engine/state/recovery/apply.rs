@@ -1,0 +1,327 @@
+//! The verb `recover`, the reports of a recovery's target, and what the loss or return of a node does to recoveries.
+
+use super::stranded::CHOOSE_UNSAVED;
+use super::switch::switch;
+use super::{Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, automatic};
+use crate::event::truncate_message;
+use crate::machine::transaction::Transaction;
+use crate::vm::device::ATTACHED_VOLUMES_MAX;
+use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::vm::{ERROR_BYTES_MAX, VmTransition};
+use crate::volume::named::settle::store_volume;
+use crate::{ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Reply, State, Vm, VmId, Work};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+/// The most VMs that a refusal names.
+const VMS_NAMED_MAX: usize = 8;
+/// The longest name of a plan, a backup or a volume's identity.
+const NAME_BYTES_MAX: usize = 255;
+
+pub(crate) fn recover(tx: &mut Transaction<'_>, id: NodeId, request: &RecoveryRequest) -> Result<Reply, Refusal> {
+    let node = tx.state.nodes.existing(id)?;
+    check_is_lost(&node)?;
+    let chosen = chosen_vms(tx.state, &node, request)?;
+    let unfenced = Vec::from_iter(chosen.iter().filter(|vm| vm.may_run_on(id)).take(VMS_NAMED_MAX).map(Vm::label));
+    if !unfenced.is_empty() && !request.host_is_off {
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: these VMs have no fence, and may still be running there: {}; make sure that the host \
+             is off, then add host-off=yes",
+            node.name,
+            unfenced.join(", ")
+        )));
+    }
+    if chosen.is_empty() {
+        return Ok(Reply::Unchanged);
+    }
+    for vm in chosen {
+        // An earlier VM's recovery may have changed this one.
+        let mut vm = tx.state.vms.existing(vm.id)?;
+        if let Err(refusal) = begin(tx, vm.clone(), &node, request.choices, false) {
+            let event = vm.record_failure(&node, &refusal.message);
+            store_vm(tx, vm, event);
+        }
+    }
+    Ok(Reply::Done)
+}
+
+fn check_is_lost(node: &Node) -> Result<(), Refusal> {
+    let reason = if node.lease.expired {
+        return Ok(());
+    } else if node.is_live() {
+        "it is not lost; to move its VMs, drain it"
+    } else if node.lease.is_unbounded() {
+        "its lease is unbounded, so its guests may still be running; start its daemon again"
+    } else {
+        "its lease has not expired, so its guests may still be running; try again when it is lost"
+    };
+    Err(Refusal::busy(format!("node '{}' is busy: {reason}", node.name)))
+}
+
+/// The VMs whose recovery has to start, highest priority first.
+fn chosen_vms(state: &State, node: &Node, request: &RecoveryRequest) -> Result<Vec<Vm>, Refusal> {
+    let stranded = state.stranded_on(node.id);
+    for id in &request.vms {
+        let vm = state.vms.existing(*id)?;
+        let was_recovered = vm.recovery.as_ref().is_some_and(|record| record.node == node.id && record.is_done());
+        if !was_recovered && stranded.iter().all(|other| other.id != *id) {
+            return Err(Refusal::invalid(format!(
+                "invalid vms=: {} does not depend on node '{}'; see nodes/{}/recovery",
+                vm.display_name(),
+                node.name,
+                node.name
+            )));
+        }
+    }
+    let mut chosen = Vec::new();
+    for vm in stranded {
+        if request.selects(vm) && !vm.operations.has(OperationKind::Recover) {
+            chosen.push(vm.clone());
+        }
+    }
+    // If there is not room for all, the VMs that should run get it.
+    chosen.sort_by_key(|vm| std::cmp::Reverse((vm.runs_after_recovery(), vm.spec.priority)));
+    Ok(chosen)
+}
+
+/// Starts the recovery of a stranded VM that cannot be running. A refusal changes nothing.
+pub(super) fn begin(
+    tx: &mut Transaction<'_>,
+    mut vm: Vm,
+    node: &Node,
+    choices: Choices,
+    is_automatic: bool,
+) -> Result<(), Refusal> {
+    let (target, reserved) = tx.state.plan_recovery(&vm, node.id, choices)?;
+    let mut lost = Vec::new();
+    for key in tx.state.lost_disks(&vm, node.id) {
+        lost.push(if let DiskKey::Named(volume) = key { Some(volume) } else { None });
+    }
+    let attempt = tx.cx.seq;
+    let recovery = Recovery { from: node.id, target, attempt, lost, reserved, choices, is_automatic, backup: None };
+    if recovery.lost.is_empty() {
+        return switch(tx, vm, &recovery, &[]);
+    }
+    // A move from the lost node cannot finish, and would compete for the place on the target.
+    for mut volume in Vec::from_iter(recovery.volumes(tx.state).filter(|volume| volume.target().is_some()).cloned()) {
+        volume.work = None;
+        store_volume(tx, volume, None);
+    }
+    let is_moving = recovery.has_first_disk() && vm.operations.disk_move().is_some();
+    vm.operations.begin(Work::Recover(recovery));
+    vm.set_outcome(node, Outcome::Pending);
+    vm.explain_wait(&format!("it is being restored from a backup, because node '{}' is lost", node.name));
+    if is_moving {
+        let change = vm.abort_disk_move("the node that has the disk is lost");
+        let id = vm.id;
+        apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+        vm = tx.state.vms.existing(id)?;
+    }
+    store_vm(tx, vm, EventKind::Recovering(node.name.as_str().into()));
+    Ok(())
+}
+
+pub(crate) fn reported(
+    tx: &mut Transaction<'_>,
+    id: VmId,
+    attempt: u64,
+    report: &RecoveryReport,
+) -> Result<Reply, Refusal> {
+    let mut vm = tx.state.vms.existing(id)?;
+    let current = vm.operations.recovery().filter(|own| own.attempt == attempt && own.target == tx.cx.node);
+    let Some(mut recovery) = current.cloned() else {
+        return Err(Refusal::stale(format!("the recovery of vm {id} has ended, or has moved to another node")));
+    };
+    let mut problem = None;
+    match report {
+        RecoveryReport::Chosen(backup) => {
+            check_names(backup)?;
+            if let Some(reason) = objection(tx.state, &vm, &recovery, backup) {
+                return end(tx, vm, &reason);
+            }
+            recovery.backup = Some(backup.clone());
+        }
+        RecoveryReport::Stalled { reason } => problem = Some(truncate_message(reason, ERROR_BYTES_MAX)),
+        RecoveryReport::Failed { reason } => return end(tx, vm, reason),
+        RecoveryReport::Done { .. } if recovery.backup.is_none() && recovery.needs_backup(tx.state, &vm) => {
+            return end(tx, vm, "one of its volumes needs a backup by now; try again");
+        }
+        RecoveryReport::Done { skipped } => {
+            // Its owner may have lowered max-loss= meanwhile.
+            if let Some(reason) =
+                recovery.backup.as_ref().and_then(|backup| objection(tx.state, &vm, &recovery, backup))
+            {
+                return end(tx, vm, &reason);
+            }
+            switch(tx, vm, &recovery, skipped)?;
+            return Ok(Reply::Done);
+        }
+    }
+    if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
+        operation.work = Work::Recover(recovery);
+        operation.problem = problem;
+    }
+    tx.state.vms.annotate(tx.cx, vm);
+    tx.cx.touch(ObjectKind::Operation);
+    Ok(Reply::Done)
+}
+
+fn check_names(backup: &SavedBackup) -> Result<(), Refusal> {
+    let mut names = [&backup.plan, &backup.name].into_iter().chain(&backup.volumes);
+    let is_legal = |name: &String| name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control);
+    if backup.volumes.len() <= ATTACHED_VOLUMES_MAX && names.all(is_legal) {
+        return Ok(());
+    }
+    Err(Refusal::invalid("invalid backup: it has too many volumes, or a name that is too long"))
+}
+
+/// Why the VM must not be restored from its newest intact backup.
+fn objection(state: &State, vm: &Vm, recovery: &Recovery, backup: &SavedBackup) -> Option<String> {
+    if recovery.choices.unsaved.is_none()
+        && let Some(volume) = recovery.volumes(state).find(|volume| !backup.has(volume))
+    {
+        return Some(format!(
+            "it needs an admin's choice: volume '{}' is not in the backup {}; {CHOOSE_UNSAVED}",
+            volume.name, backup.name
+        ));
+    }
+    if recovery.is_automatic { automatic::objection(state, vm, recovery.from, backup) } else { None }
+}
+
+fn end(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) -> Result<Reply, Refusal> {
+    let change = fail(tx, &mut vm, reason);
+    apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+}
+
+/// Ends the VM's recovery, which leaves the VM as it was.
+fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+    let Some(recovery) = vm.operations.recovery().cloned() else { return VmTransition::Unchanged };
+    vm.operations.end(OperationKind::Recover, Err(reason));
+    announce_volumes(tx, &recovery);
+    let Some(node) = tx.state.nodes.get(recovery.from) else { return VmTransition::Changed(EventKind::Set) };
+    let event = vm.record_failure(node, reason);
+    automatic::back_off(vm, tx.cx.now.millis());
+    VmTransition::Changed(event)
+}
+
+pub(crate) fn cancel(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+    let change = fail(tx, vm, reason);
+    automatic::give_up(vm);
+    change
+}
+
+/// Follows any change of a VM, which may no longer need a recovery.
+pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
+    let Some(node) = vm.recovery.as_ref().filter(|record| !record.is_done()).map(|record| record.node) else { return };
+    let is_deleted = vm.actual == ActualState::Deleting;
+    if let Some(recovery) = vm.operations.recovery().cloned() {
+        let reason = if is_deleted {
+            "the VM was deleted"
+        } else if recovery.is_automatic && !vm.wants_restore() {
+            // That is how an owner keeps the newer data in use.
+            "the VM was stopped, or no longer has ha=restore"
+        } else {
+            return;
+        };
+        vm.operations.end(OperationKind::Recover, Err(reason));
+        announce_volumes(tx, &recovery);
+        vm.drop_recovery_record();
+    } else if !tx.state.is_stranded(vm, node) {
+        vm.drop_recovery_record();
+    }
+}
+
+/// A node looks for an abandoned copy of a volume when that volume has changed.
+fn announce_volumes(tx: &mut Transaction<'_>, recovery: &Recovery) {
+    for volume in Vec::from_iter(recovery.volumes(tx.state).cloned()) {
+        store_volume(tx, volume, None);
+    }
+}
+
+/// Gives other targets to the recoveries onto a node that has just been lost.
+pub(crate) fn node_lost(tx: &mut Transaction<'_>, lost: &Node) -> Result<(), Refusal> {
+    for mut vm in Vec::from_iter(tx.state.recovering_to(lost.id).into_iter().cloned()) {
+        let Some(old) = vm.operations.recovery().cloned() else { continue };
+        let (target, reserved) = match tx.state.plan_recovery(&vm, old.from, old.choices) {
+            Ok(planned) => planned,
+            Err(refusal) => {
+                end(tx, vm, &format!("its target, node '{}', was lost too; {}", lost.name, refusal.message))?;
+                continue;
+            }
+        };
+        announce_volumes(tx, &old);
+        if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
+            operation.work = Work::Recover(Recovery { target, reserved, attempt: tx.cx.seq, backup: None, ..old });
+            operation.problem = None;
+        }
+        let name = tx.state.nodes.existing(target)?.name;
+        store_vm(tx, vm, EventKind::Moving(name.into()));
+    }
+    Ok(())
+}
+
+/// The VMs that have not been switched yet go on with the newer data on their own node.
+pub(crate) fn node_back(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+    for vm in Vec::from_iter(tx.state.vms_tied_to(node.id).into_iter().cloned()) {
+        if vm.operations.recovery().is_some_and(|recovery| recovery.from == node.id) {
+            end(tx, vm, &format!("node '{}' is back, and the VM keeps its data there", node.name))?;
+        }
+    }
+    drop_records(tx, node.id);
+    automatic::retry_now(tx);
+    Ok(())
+}
+
+/// Refuses to forget a node while its VMs are being recovered, and otherwise drops what waits for its return.
+pub(crate) fn node_forgotten(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
+    let is_recovering = |vm: &&Vm| vm.operations.has(OperationKind::Recover);
+    if let Some(vm) = tx.state.vms_tied_to(node.id).into_iter().find(is_recovering) {
+        return Err(Refusal::busy(format!(
+            "node '{}' is busy: {} is being recovered; wait for that, or cancel its operation",
+            node.name,
+            vm.display_name()
+        )));
+    }
+    drop_records(tx, node.id);
+    super::kept::drop_awaited(tx, node.id);
+    Ok(())
+}
+
+/// Removes the records of the recoveries from this node that have not succeeded.
+fn drop_records(tx: &mut Transaction<'_>, node: NodeId) {
+    let is_stale = |vm: &&Arc<Vm>| vm.recovery.as_ref().is_some_and(|record| record.node == node && !record.is_done());
+    for vm in Vec::from_iter(tx.state.vms.iter().filter(is_stale).cloned()) {
+        let mut vm = Vm::clone(&vm);
+        vm.drop_recovery_record();
+        tx.state.vms.annotate(tx.cx, vm);
+    }
+}
+
+impl Vm {
+    pub(super) fn set_outcome(&mut self, node: &Node, outcome: Outcome) {
+        let earlier = self.recovery.as_ref().filter(|record| record.node == node.id && !record.is_done());
+        let automatic = earlier.and_then(|record| record.automatic);
+        let record = RecoveryRecord { node: node.id, node_name: node.name.as_str().into(), outcome, automatic };
+        self.recovery = Some(Arc::new(record));
+    }
+
+    pub(super) fn record_failure(&mut self, node: &Node, reason: &str) -> EventKind {
+        self.set_outcome(node, Outcome::Failed(truncate_message(reason, ERROR_BYTES_MAX)));
+        self.explain_wait(&format!("it cannot be recovered from node '{}': {reason}", node.name));
+        EventKind::operation_ended(OperationKind::Recover, Err(reason))
+    }
+
+    /// In any other state, the VM's error explains that state.
+    pub(super) fn explain_wait(&mut self, reason: &str) {
+        if self.actual == ActualState::Waiting {
+            self.error = Some(truncate_message(reason, ERROR_BYTES_MAX));
+        }
+    }
+
+    /// Keeps only the record of a recovery that has succeeded.
+    fn drop_recovery_record(&mut self) {
+        if self.recovery.take_if(|record| !record.is_done()).is_some() && self.actual != ActualState::Failed {
+            self.error = None;
+        }
+    }
+}

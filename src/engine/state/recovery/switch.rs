@@ -1,0 +1,126 @@
+//! The entry that commits a recovery: the VM gets its new disks and its new node, and the old disks are kept.
+
+use super::kept::{keep_disk, keep_in_place};
+use super::{Outcome, Recovery, Unsaved};
+use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::machine::transaction::Transaction;
+use crate::operation::write::UNREPORTED;
+use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
+use crate::vm::{ERROR_BYTES_MAX, Retries, VmTransition};
+use crate::volume::named::settle::store_volume;
+use crate::{Contents, DesiredState, EventKind, NamedVolume, Node, OperationKind, Vm};
+use blixard_text::Refusal;
+use std::sync::Arc;
+
+/// They are part of the state. The target's log has all.
+const SKIPPED_MAX: usize = 8;
+
+pub(super) fn switch(
+    tx: &mut Transaction<'_>,
+    mut vm: Vm,
+    recovery: &Recovery,
+    skipped: &[String],
+) -> Result<(), Refusal> {
+    let lost = tx.state.nodes.existing(recovery.from)?;
+    let should_run = vm.runs_after_recovery();
+    vm.operations.end(OperationKind::Recover, Ok(()));
+    let mut kept = Vec::new();
+    if recovery.has_first_disk() {
+        kept.extend(replace_first_disk(tx, &mut vm, recovery, &lost));
+    } else if vm.node == Some(lost.id) {
+        vm.operations.fail_write(UNREPORTED);
+    }
+    for volume in Vec::from_iter(recovery.volumes(tx.state).cloned()) {
+        kept.extend(replace_volume(tx, &mut vm, volume, recovery, &lost));
+    }
+    if !recovery.lost.is_empty() {
+        // Saved memory would have a cache that is newer than the disks.
+        vm.forbid_wake();
+        vm.resume = None;
+        vm.renew_generation_id(tx);
+    }
+
+    let skipped = skipped.iter().take(SKIPPED_MAX).map(|reason| truncate_message(reason, ERROR_BYTES_MAX)).collect();
+    vm.set_outcome(&lost, Outcome::Done { at_ms: tx.cx.now.millis(), backup: recovery.backup.clone(), skipped });
+    let mut summary = lost.name.clone();
+    if !kept.is_empty() {
+        summary = format!("{summary}; kept volumes: {}", kept.join(", "));
+    }
+    vm.leave_lost_node(recovery, &lost, should_run);
+    let id = vm.id;
+    // This frees the reservation, which the start then takes.
+    store_vm(tx, vm, EventKind::Recovered(truncate_message(&summary, EVENT_MESSAGE_BYTES_MAX)));
+    if should_run {
+        let vm = tx.state.vms.existing(id)?;
+        apply_vm_change(tx, vm, VmTransition::Start, OnNoCapacity::Wait)?;
+    }
+    Ok(())
+}
+
+/// Returns the name of the kept volume.
+fn replace_first_disk(tx: &mut Transaction<'_>, vm: &mut Vm, recovery: &Recovery, lost: &Node) -> Option<Arc<str>> {
+    let kept = keep_disk(tx, vm, &vm.disk(), &format!("{}-root", vm.name_for_volumes()), lost);
+    let cause = "the VM was recovered from a backup";
+    vm.abandon_operations(cause);
+    vm.forget_snapshots(cause);
+    vm.volume.id = recovery.new_id(vm.volume.id);
+    vm.volume.contents = Contents::Present;
+    vm.volume.found_as = None;
+    vm.volume.is_self_contained = true;
+    vm.volume.is_unfinished_clone = false;
+    vm.outdate_last_boot(tx.state.rules());
+    kept
+}
+
+/// The volume stays the same to its users and its backups. Returns the name under which its old data is kept.
+fn replace_volume(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    mut volume: NamedVolume,
+    recovery: &Recovery,
+    lost: &Node,
+) -> Option<Arc<str>> {
+    let is_saved = recovery.backup.as_ref().is_some_and(|backup| backup.has(&volume));
+    if !is_saved && recovery.choices.unsaved != Some(Unsaved::Empty) {
+        vm.plugs.retain(|plug| plug.volume() != Some(volume.id));
+        return Some(keep_in_place(tx, vm, volume, lost));
+    }
+    let kept = keep_disk(tx, vm, &volume.disk(tx.state), &volume.name, lost);
+    volume.node = Some(recovery.target);
+    volume.copy = recovery.new_id(volume.copy);
+    volume.contents = Contents::Present;
+    volume.found_as = None;
+    volume.layers.clear();
+    volume.work = None;
+    volume.error = None;
+    volume.written_seq = tx.cx.seq;
+    store_volume(tx, volume, Some(EventKind::Recovered(lost.name.as_str().into())));
+    kept
+}
+
+impl Vm {
+    /// The VM has no process, and waits for its start if it should run.
+    fn leave_lost_node(&mut self, recovery: &Recovery, lost: &Node, should_run: bool) {
+        let reason = format!("it was recovered there from node '{}'", lost.name);
+        if !should_run {
+            self.desired = DesiredState::Stopped;
+        } else if self.desired != DesiredState::Paused {
+            self.desired = DesiredState::Running;
+        }
+        self.enter_waiting(&reason);
+        if !self.is_diskless() {
+            self.node = Some(recovery.target);
+        }
+        if !should_run {
+            self.ended();
+        }
+        // Unlike a failover, it starts in the order of `after=`.
+        self.retries = Retries::default();
+        self.error = None;
+    }
+
+    /// A name cannot start with a digit.
+    fn name_for_volumes(&self) -> String {
+        self.name.as_deref().map_or_else(|| format!("vm{}", self.id), str::to_owned)
+    }
+}

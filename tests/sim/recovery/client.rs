@@ -1,0 +1,140 @@
+//! The clients' workload. It keeps VMs with local disks running, and recovers those of lost nodes.
+
+use crate::clients::SimClient;
+use crate::history::ClientOutcome;
+use crate::migration::client::send;
+use crate::migration::volume_client::{attach, detach, pick, volume};
+use crate::random::Random;
+use crate::world::World;
+use blixard::engine::state::{ActualState, NodeId, OperationKind, Vm};
+use std::sync::atomic::Ordering;
+
+const VMS_MAX: usize = 8;
+const VOLUME_NAMES: u64 = 8;
+
+pub async fn act(client: &mut SimClient) {
+    let world = client.world.clone();
+    let node = world.name_of(world.random().index(world.nodes));
+    let is_running = |vm: &Vm| vm.actual == ActualState::Running;
+    let choice = world.random().below(2_000);
+    match choice {
+        0..100 => create_vm(client).await,
+        100..140 => send(client, "start", |vm| !vm.is_active()).await,
+        140..180 => create_volume(client).await,
+        180..240 => attach(client).await,
+        240..243 => detach(client).await,
+        243..275 => recover(client).await,
+        275..278 => cancel(client).await,
+        278..290 => {
+            // A running VM gets its fence only at its next start.
+            let line = format!("set {}", restore_policy(&mut world.random()));
+            send(client, &line, is_running).await;
+        }
+        290..294 => send(client, "set ha=stay", |_| true).await,
+        294..302 => client.send_vm_verb().await,
+        302..306 => client.send_node_verb().await,
+        306..330 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
+        330..370 => migrate_back(client).await,
+        370..374 => send(client, "snapshot", |vm| vm.volume.snapshots.len() < 2).await,
+        374..377 => send(client, "suspend", is_running).await,
+        377..380 => send(client, "set idle=10s", is_running).await,
+        380..390 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
+        390..396 => delete_kept_volume(client).await,
+        _ => {}
+    }
+}
+
+fn restore_policy(random: &mut Random) -> String {
+    // A node is lost about 12 s after its last backup at the earliest.
+    let max_loss_s = if random.percent(50) { random.between(12, 25) } else { 3_600 };
+    format!("ha=restore max-loss={max_loss_s}s restore-after={}s", random.between(1, 8))
+}
+
+async fn create_vm(client: &SimClient) {
+    let world = &client.world;
+    if client.vm_ids(|_| true).len() >= VMS_MAX {
+        return;
+    }
+    let token = world.history().next_token();
+    let line = {
+        let mut random = world.random();
+        let disk = ["", "disk=1M", "disk=1M storage=local", "disk=1M storage=local"][random.index(4)];
+        let ha = if random.percent(40) { restore_policy(&mut random) } else { "ha=stay".to_owned() };
+        let memory = ["128M", "256M", "640M"][random.index(3)];
+        format!("image=tiny memory={memory} restart=always {ha} {disk} grace={token}ms")
+    };
+    world.history().submit(token, format!("vms/new {line}"), false);
+    let result = client.tree.request("vms/new", &line).await.map(drop);
+    world.history().record_outcome(token, ClientOutcome::from_response(&result, ClientOutcome::Done));
+}
+
+async fn create_volume(client: &SimClient) {
+    let number = client.world.random().below(VOLUME_NAMES);
+    let attributes = match number {
+        0 => "backup=no storage=local",
+        1 | 2 => "",
+        _ => "storage=local",
+    };
+    let _refused = client.tree.request("volumes/new", &format!("name=v{number} size=1M {attributes}")).await;
+}
+
+/// Whether nothing runs on the host that could still act for its node.
+pub fn is_off(world: &World, node: NodeId) -> bool {
+    let host = node.0 as usize - 1;
+    let has_guests = world.vms().running().iter().any(|(at, ..)| *at == host);
+    !has_guests && !world.hosts[host].has_daemon.load(Ordering::Relaxed)
+}
+
+async fn recover(client: &SimClient) {
+    let world = &client.world;
+    let state = world.reference().state.clone();
+    // The state must refuse it for any other node.
+    let is_any_node = world.random().percent(5);
+    let Some(node) = pick(client, state.nodes.iter().filter(|node| node.lease.expired || is_any_node)) else { return };
+    let mut line = "recover".to_owned();
+    if let Some(vm) = pick(client, state.vms.on_node(node.id))
+        && world.random().percent(60)
+    {
+        line += &format!(" vms={}", vm.id);
+    }
+    let may_lie = world.config.recovery.is_some_and(|config| config.has_false_statements);
+    if is_off(world, node.id) || may_lie && world.random().percent(50) {
+        line += " host-off=yes";
+    }
+    if world.random().percent(50) {
+        line += " mixed=yes";
+    }
+    line += ["", " unsaved=empty", " unsaved=detach"][world.random().index(3)];
+    let outcome = client.tree.write(&format!("nodes/{}/ctl", node.name), &line).await;
+    world.trace(format_args!("node {}: {line}: {outcome:?}", node.id));
+}
+
+async fn cancel(client: &SimClient) {
+    let state = client.world.reference().state.clone();
+    let operations = state.vms.iter().filter_map(|vm| vm.operations.get(OperationKind::Recover)?.id);
+    let Some(id) = pick(client, operations) else { return };
+    let _refused = client.tree.write(&format!("operations/{id}/ctl"), "cancel").await;
+}
+
+/// Sends a recovered VM to the place that its old disks have, or have just left.
+async fn migrate_back(client: &SimClient) {
+    let state = client.world.reference().state.clone();
+    let mut candidates = Vec::new();
+    for vm in state.vms.iter() {
+        let Some(former) = vm.recovery.as_ref().and_then(|record| state.nodes.get(record.node)) else { continue };
+        if former.is_live() && vm.node != Some(former.id) {
+            candidates.push((vm.id, &former.name));
+        }
+    }
+    if let Some((vm, node)) = pick(client, candidates.into_iter()) {
+        client.write_vm_ctl(vm.0, &format!("migrate node={node}")).await;
+    }
+}
+
+async fn delete_kept_volume(client: &SimClient) {
+    let Some(kept) = volume(client, |volume| volume.kept.is_some()) else { return };
+    let ctl = format!("volumes/{}/ctl", kept.name);
+    for line in ["set protect=no", "delete"] {
+        let _refused = client.tree.write(&ctl, line).await;
+    }
+}
