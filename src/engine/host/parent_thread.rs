@@ -30,6 +30,8 @@ pub async fn spawn(mut command: Command) -> io::Result<(Child, ParentThread)> {
     PARENT.thread(move || {
         let context = runtime.enter();
         drop(spawned.send(command.spawn()));
+        // It has the descriptors that were given to the child, whose peers must see their end when the child exits.
+        drop(command);
         drop(context);
         let _closed = dropped.blocking_recv();
     })?;

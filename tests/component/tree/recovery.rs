@@ -1,4 +1,4 @@
-//! The files and the verb of a recovery, with made-up directories. `tests/transcripts/cluster/recover.sh` has real ones.
+//! The files and the verb of a recovery, with made-up directories. The transcripts `recover*.sh` have real ones.
 
 use super::harness::{Cluster, read_all, write};
 use blixard::engine::local::plan_query::{BackupsByVm, Query, VmBackups};
@@ -10,13 +10,13 @@ use blixard::text::{Code, Refusal, kv};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 
-/// Every plan but `broken` has a backup of VM 1. That in `new` has the higher order, although its clock was behind.
+/// Every plan but `broken` has a backup of VM 1. That in `late` has the higher order, although its clock was behind.
 fn answer(plan: &str, query: Query) -> Answer {
     let pieces = match query {
         _ if plan == "broken" => vec![Err(Refusal::fault("/nas is not mounted"))],
         Query::File { .. } => vec![Ok(Bytes::from("start")), Err(Refusal::fault("a chunk is damaged"))],
         Query::Backups(vms) => {
-            let (order, taken_ms) = if plan == "new" { (2, 1_000) } else { (1, 2_000) };
+            let (order, taken_ms) = if plan == "late" { (2, 1_000) } else { (1, 2_000) };
             let backup =
                 SavedBackup { plan: String::new(), name: format!("db@{plan}"), taken_ms, order, volumes: vec![] };
             let found = VmBackups { backups: vec![backup], problems: Vec::new() };
@@ -60,7 +60,7 @@ async fn lose_alpha(cluster: &Cluster) {
 async fn each_stranded_vm_has_a_record_with_its_newest_backup_and_its_needs() {
     let cluster = with_vm().await;
     run(&cluster, "unsaved").await;
-    for (plan, node) in [("old", "beta"), ("new", "beta"), ("broken", "beta"), ("beside", "alpha")] {
+    for (plan, node) in [("old", "beta"), ("late", "beta"), ("broken", "beta"), ("beside", "alpha")] {
         add_plan(&cluster, plan, &format!("node={node}")).await;
     }
     cluster.write("volumes/new", "name=spare size=8M").await.unwrap();
@@ -70,7 +70,7 @@ async fn each_stranded_vm_has_a_record_with_its_newest_backup_and_its_needs() {
     let text = cluster.read("nodes/alpha/recovery").await;
     let [db, unsaved, spare] = Vec::from_iter(text.split("\n\n"))[..] else { panic!("{text}") };
     assert!(db.starts_with("vm 1\nname db\nstate stranded\nstarts yes\nfrom-backup yes\nneeds host-off\n"), "{db}");
-    assert!(db.contains("\nbackup db@new\nplan new\nbackup-time 1970-01-01T00:00:01.000Z\nbackup-age "), "{db}");
+    assert!(db.contains("\nbackup db@late\nplan late\nbackup-time 1970-01-01T00:00:01.000Z\nbackup-age "), "{db}");
     assert!(kv::value(db, "obstacle").is_some(), "no node has room: {db}");
     assert!(db.contains("\nwarning plan 'broken' cannot be read: /nas is not mounted"), "{db}");
     assert!(db.contains("\nwarning plan 'beside' cannot be read: its node 'alpha' is lost"), "{db}");
@@ -107,15 +107,15 @@ async fn the_verb_needs_an_admin_a_lost_node_and_a_host_that_is_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_stream_never_ends_like_a_whole_one() {
     let cluster = with_vm().await;
-    add_plan(&cluster, "new", "node=beta").await;
+    add_plan(&cluster, "late", "node=beta").await;
     let read = OpenMode { read: true, ..OpenMode::default() };
-    assert_eq!(cluster.open(&cluster.caller(1001), "backups/new/source", read).err().unwrap().code, Code::Denied);
+    assert_eq!(cluster.open(&cluster.caller(1001), "backups/late/source", read).err().unwrap().code, Code::Denied);
 
-    let source = cluster.open_rw("backups/new/source");
-    for invalid in ["", "backup=db@new", "backup=db@new file=memory", "vms=db", "vms=1-1 backup=db@new file=disk"] {
+    let source = cluster.open_rw("backups/late/source");
+    for invalid in ["", "backup=db@late", "backup=db@late file=memory", "vms=db", "vms=1-1 backup=db@late file=disk"] {
         assert_eq!(write(&*source, invalid).await.unwrap_err().code, Code::Invalid, "{invalid}");
     }
-    write(&*source, "backup=db@new file=disk").await.unwrap();
+    write(&*source, "backup=db@late file=disk").await.unwrap();
     for _ in 0..2 {
         assert_eq!(read_all(&*source).await.unwrap_err().code, Code::Fault);
     }
