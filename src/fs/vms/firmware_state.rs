@@ -22,6 +22,8 @@ const LENGTH_OFFSET: usize = 32;
 const SIGNATURE: &[u8] = b"_FVH";
 /// swtpm's file has no length, so it gets a header of the same form.
 const TPM_SIGNATURE: &[u8] = b"_TPM";
+/// What the file `tpm`, and so a backup, has before the contents of swtpm's file.
+pub const TPM_HEADER_BYTES: usize = HEADER_BYTES;
 
 struct StateSink {
     open: OpenContext,

@@ -9,7 +9,7 @@ pub(super) mod disk;
 mod display;
 pub(super) mod exec;
 pub(crate) mod exposure;
-mod firmware_state;
+pub(crate) mod firmware_state;
 mod following;
 mod health;
 mod ip;

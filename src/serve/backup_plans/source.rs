@@ -10,7 +10,7 @@ use blixard_engine_agent::recovery::{BackupSource, Listing, Part, SourceError};
 use blixard_engine_state::backup::PlanReport;
 use blixard_engine_state::recovery::SavedBackup;
 use blixard_engine_state::{NodeId, State, VmIdentity};
-use blixard_fs::{Answer, PlanDirectories};
+use blixard_fs::{Answer, PlanDirectories, TPM_HEADER_BYTES};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, Refusal};
@@ -184,13 +184,20 @@ impl BackupSource for Source {
     }
 
     fn read(&self, backup: &SavedBackup, part: Part) -> BoxStream<'static, Result<Bytes, SourceError>> {
+        // The agent writes swtpm's own file.
+        let mut header_left = if part == Part::Tpm { TPM_HEADER_BYTES } else { 0 };
         let file = match part {
             Part::Disk => SavedFile::Disk,
             Part::Volume(identity) => SavedFile::Volume(identity),
             Part::UefiVars => SavedFile::UefiVars,
             Part::Tpm => SavedFile::Tpm,
         };
-        self.0.ask(&backup.plan, Query::File { backup: backup.name.clone(), file }).map_err(source_error).boxed()
+        let answer = self.0.ask(&backup.plan, Query::File { backup: backup.name.clone(), file });
+        let contents = answer.map_ok(move |mut piece| {
+            header_left -= piece.split_to(header_left.min(piece.len())).len();
+            piece
+        });
+        contents.map_err(source_error).boxed()
     }
 }
 
