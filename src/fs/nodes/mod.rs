@@ -165,7 +165,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "recovery",
         content: FileContent::AdminOnly(recovery::open, false),
         readers: Readers::ADMINS,
-        help: "a record for each VM that its loss strands: the newest backup, and how far `recover` is",
+        help: "the VMs that its loss strands, their backups, and how far `recover` is",
     },
 ];
 

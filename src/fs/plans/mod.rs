@@ -124,7 +124,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "source",
         content: FileContent::AdminOnly(source::open, true),
         readers: Readers::ADMINS,
-        help: "internal: the backups and their disks, for the recovery of a lost node's VMs",
+        help: "internal: its backups and their disks, for a node's `recover`",
     },
 ];
 

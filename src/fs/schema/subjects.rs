@@ -12,7 +12,7 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "Hardware", "display firmware secure-boot tpm boot-order disk-bus nic-model cpu-model hardware ejected"),
     ("vms", "Guest system", "os uuid"),
     ("vms", "Passthrough", "hostdev"),
-    ("vms", "Placement", "node ha arch labels affinity anti-affinity place priority"),
+    ("vms", "Placement", "node ha max-loss restore-after arch labels affinity anti-affinity place priority"),
     ("vms", "Health checks", "check check-every check-timeout check-grace check-rise check-fall on-unhealthy"),
     ("vms", "Lifecycle", "restart grace after protect expires expire-volumes"),
     ("vms", "Tags and note", "tags note"),

@@ -158,7 +158,7 @@ const OTHERS: &[(&str, Rows)] = &[
             (
                 "reboot",
                 Invalid,
-                "expected one of: promote, demote, cordon, drain, undrain, uncordon, leave, remove, forget, set, trace",
+                "expected one of: promote, demote, cordon, drain, undrain, uncordon, leave, remove, forget, recover",
             ),
             ("extend-lease for=11m", Invalid, "at most 10m"),
             ("extend-lease for=soon", Invalid, "for="),
