@@ -214,7 +214,8 @@ fn modes_match_each_users_access() {
             // Files with the whole state are for admins and nodes only. A disk is for users who may control its VM.
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
             let has_whole_state = ["./backup", "./jobs/evicted"].contains(&path) || path.ends_with("/work");
-            let is_private = has_whole_state || path.ends_with("/leaks") || is_others_disk;
+            let is_for_admins = ["/leaks", "/recovery", "/source"].iter().any(|name| path.ends_with(name));
+            let is_private = has_whole_state || is_for_admins || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private
                 || path.ends_with("/data")
@@ -309,7 +310,7 @@ fn every_file_follows_its_format() {
             }
             "err" | "timed-log" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
-            "ctl" | "call" | "new" | "save" | "restore" | "dial" | "apply" | "select" => {
+            "ctl" | "call" | "new" | "save" | "restore" | "source" | "dial" | "apply" | "select" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")
             }
             "wait" if path.starts_with("storage") => assert_eq!(text, "healthy\n"),
@@ -325,7 +326,7 @@ fn every_file_follows_its_format() {
             "schema" if path == Path::new("schema") => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "schema" => assert!(text.contains("CREATE TABLE"), "{text}"),
             "screen" | "vnc" => assert_eq!(text, "", "it has no display"),
-            "awake" | "last-output" | "leaks" | "lost" | "owners" | "requests" => assert_eq!(text, ""),
+            "awake" | "last-output" | "leaks" | "lost" | "owners" | "recovery" | "requests" => assert_eq!(text, ""),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "no routes are configured"),
             "disk" => assert_eq!(text, "", "a simulated vm has no disk"),

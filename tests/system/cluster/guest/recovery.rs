@@ -26,7 +26,8 @@ fn shell(lab: &Lab, node: &Node, script: &str) -> String {
 fn documented_commands(first: &Node) -> [String; 6] {
     let blocks = include_str!("../../../../docs/recovery.md").split("\n\n").filter(|block| block.starts_with("    "));
     let blocks = blocks.map(|block| block.replace("NAME", NAMES[first.index]).replace("HOST", &first.address()));
-    blocks.collect::<Vec<_>>().try_into().unwrap()
+    // The later ones are about a single lost node.
+    blocks.take(6).collect::<Vec<_>>().try_into().unwrap()
 }
 
 fn new_host(lab: &Lab, index: usize) -> Node {
