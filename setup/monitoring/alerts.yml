@@ -222,6 +222,16 @@ groups:
           summary: "The backup of plan {{ $labels.plan }} is overdue."
           description: "Check the node that has its directory."
 
+      - alert: BlixardVmExceedsMaxLoss
+        expr: >-
+          max by (job, vm) (blixard_cluster_vm_would_lose_seconds > blixard_cluster_vm_max_loss_seconds)
+          or max by (job, vm) (blixard_cluster_vm_unsaved_disks > 0 and blixard_cluster_vm_max_loss_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "VM {{ $labels.vm }} would lose more than its max-loss= with its host."
+          description: "ha=restore would not recover it. See would-lose in its status, and check its plans."
+
       - alert: BlixardBackupPaused
         expr: max by (job, plan) (blixard_cluster_backup_paused) == 1
         for: 1d

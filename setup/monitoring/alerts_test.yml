@@ -397,6 +397,29 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'blixard_cluster_vm_would_lose_seconds{job="blixard", instance="a", vm="1"}', values: '0+60x20'}
+      - {series: 'blixard_cluster_vm_max_loss_seconds{job="blixard", instance="a", vm="1"}', values: '300x20'}
+      - {series: 'blixard_cluster_vm_unsaved_disks{job="blixard", instance="a", vm="2"}', values: '1x20'}
+      - {series: 'blixard_cluster_vm_max_loss_seconds{job="blixard", instance="a", vm="2"}', values: '300x20'}
+      - {series: 'blixard_cluster_vm_would_lose_seconds{job="blixard", instance="a", vm="3"}', values: '60x20'}
+      - {series: 'blixard_cluster_vm_unsaved_disks{job="blixard", instance="a", vm="3"}', values: '0x20'}
+      - {series: 'blixard_cluster_vm_max_loss_seconds{job="blixard", instance="a", vm="3"}', values: '300x20'}
+      - {series: 'blixard_cluster_vm_unsaved_disks{job="blixard", instance="a", vm="4"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: BlixardVmExceedsMaxLoss
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, vm: "1"}
+            exp_annotations:
+              summary: "VM 1 would lose more than its max-loss= with its host."
+              description: "ha=restore would not recover it. See would-lose in its status, and check its plans."
+          - exp_labels: {severity: warning, job: blixard, vm: "2"}
+            exp_annotations:
+              summary: "VM 2 would lose more than its max-loss= with its host."
+              description: "ha=restore would not recover it. See would-lose in its status, and check its plans."
+
+  - interval: 1m
+    input_series:
       - {series: 'blixard_cluster_backup_paused{job="blixard", instance="a", plan="one"}', values: '1x1500'}
       - {series: 'blixard_cluster_backup_paused{job="quiet", instance="c", plan="one"}', values: '0x1500'}
     alert_rule_test:

@@ -6,7 +6,7 @@ use crate::reschedule::{renew, renew_first};
 use blixard::engine::state::operation::CLIENT_TIMEOUT_MS;
 use blixard::engine::state::volume::snapshot::SNAPSHOTS_MAX;
 
-fn pass_time(cluster: &mut Cluster, ms: u64) {
+pub(super) fn pass_time(cluster: &mut Cluster, ms: u64) {
     cluster.now_ms += ms;
     (BETA..=DELTA).for_each(|node| renew(cluster, node));
     renew_first(cluster);

@@ -1,5 +1,6 @@
 //! What a VM would lose with its host, and plans whose directory is on that host.
 
+use super::backups::pass_time;
 use super::volumes::{attach, detach, run, settle, tell_volume};
 use super::*;
 use blixard::engine::state::backup::{PlanChanges, PlanReport, PlanVerb, Task};
@@ -18,13 +19,17 @@ fn on(node: &str) -> Box<PlanChanges> {
 
 /// A run of the plan that saves VM 1. Returns the time of its snapshot.
 fn run_plan(cluster: &mut Cluster, name: &str) -> u64 {
-    cluster.now_ms += 1;
+    run_plan_for(cluster, name, COPY_MS)
+}
+
+fn run_plan_for(cluster: &mut Cluster, name: &str, copy_ms: u64) -> u64 {
+    pass_time(cluster, 1);
     let taken_ms = cluster.now_ms;
     tell_plan(cluster, name, PlanVerb::Start(Task::Backup));
     let plan = cluster.state.plans.named(name).unwrap().clone();
     let backup = request(cluster, "root", OperationRequest::Backup { vm: VmId(1), plan: Some(plan.id) }).unwrap();
     settle(cluster);
-    cluster.now_ms += COPY_MS;
+    pass_time(cluster, copy_ms);
     tell(cluster, backup, OperationVerb::Finish).unwrap();
     for report in [PlanReport::Saved { vm: VmId(1), error: None }, PlanReport::Ended { error: None }] {
         tell_plan(cluster, name, PlanVerb::Report { task: Task::Backup, run: plan.backup.run.unwrap().id, report });
@@ -51,7 +56,7 @@ fn add_volume(cluster: &mut Cluster, name: &str) {
 
 /// The loss of VM 1 after so much more time. None is everything.
 fn loss_after(cluster: &mut Cluster, ms: u64) -> Option<u64> {
-    cluster.now_ms += ms;
+    pass_time(cluster, ms);
     cluster.state.exposure(cluster.expect_vm(1), cluster.now_ms).unwrap().loss_ms
 }
 
@@ -84,8 +89,18 @@ fn the_loss_stops_growing_when_the_vm_can_no_longer_write() {
     for end in ends {
         let mut cluster = saved();
         end(&mut cluster);
-        assert_eq!(loss_after(&mut cluster, 5_000), Some(COPY_MS));
+        let later_ms = cluster.now_ms + 5_000;
+        assert_eq!(cluster.state.exposure(cluster.expect_vm(1), later_ms).unwrap().loss_ms, Some(COPY_MS));
     }
+}
+
+#[test]
+fn a_write_in_the_same_step_of_the_clusters_time_is_not_nothing() {
+    let mut cluster = running();
+    tell_plan(&mut cluster, "away", PlanVerb::New(on("gamma")));
+    run_plan_for(&mut cluster, "away", 0);
+    kill(&mut cluster, 1);
+    assert_eq!(loss_after(&mut cluster, 5), Some(1));
 }
 
 #[test]
@@ -116,6 +131,7 @@ fn a_volume_that_is_new_or_has_no_backups_is_named() {
     assert_eq!(unsaved(&cluster), "later");
     let skip = VolumeChanges { backup: Some(false), ..VolumeChanges::default() };
     tell_volume(&mut cluster, "data", VolumeVerb::Set(skip)).unwrap();
+    settle(&mut cluster);
     run_plan(&mut cluster, "away");
     assert_eq!(unsaved(&cluster), "data");
 }

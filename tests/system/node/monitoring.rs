@@ -178,11 +178,13 @@ fn prometheus_scrapes_every_metric_that_the_rules_dashboard_and_docs_name() {
     let series = prometheus.query(r#"{job="blixard"}"#);
     let scraped: BTreeSet<&str> = series.iter().map(|series| series["metric"]["__name__"].as_str().unwrap()).collect();
     // ceph-failover.sh checks the metrics that need a Ceph cluster, and service-changes.sh those that need a container.
+    // witness.sh checks the loss of a VM, which needs a backup on another node.
     let is_scraped = |name: &str| {
         scraped.contains(name)
             || name == "blixard_node_commit_duration_seconds"
             || name.starts_with("blixard_cluster_storage_")
             || name.starts_with("blixard_vm_file_system_")
+            || name.starts_with("blixard_cluster_vm_")
     };
     for path in ["setup/monitoring/alerts.yml", "setup/monitoring/dashboard.json", "docs/monitoring.md"] {
         let text = read_source(path);

@@ -90,14 +90,12 @@ impl State {
         let (saved, unsaved): (Vec<_>, Vec<_>) =
             self.local_volumes(vm).partition(|volume| newest.is_some_and(|point| point.has(volume)));
         let useful = newest.filter(|_| is_first_disk_saved || !saved.is_empty());
-        let mut loss_ms = None;
-        if let Some(point) = useful {
-            let mut until_ms = last_write_ms(vm, point, &saved, now_ms);
-            if let Some(lost_ms) = hosts.iter().find_map(|host| self.lost_since_ms(*host)) {
-                until_ms = until_ms.min(lost_ms);
-            }
-            loss_ms = Some(until_ms.saturating_sub(point.taken_ms));
-        }
+        let until_ms = hosts.iter().find_map(|host| self.lost_since_ms(*host)).unwrap_or(now_ms);
+        let loss_ms = useful.map(|point| match last_write_ms(vm, point, &saved) {
+            // The cluster's time advances in steps, so a later write can have the time of the snapshot.
+            Some(written_ms) => written_ms.min(until_ms).saturating_sub(point.taken_ms).max(1),
+            None => 0,
+        });
         Some(Exposure {
             recovery_point_ms: useful.map(|point| point.taken_ms),
             loss_ms,
@@ -166,23 +164,25 @@ fn has_local_first_disk(vm: &Vm) -> bool {
     vm.has_local_disk() && vm.disk_node().is_some() && !vm.volume.is_missing()
 }
 
-/// The latest time at which the VM's data may have changed.
-fn last_write_ms(vm: &Vm, point: &RecoveryPoint, volumes: &[&NamedVolume], now_ms: u64) -> u64 {
+/// The latest time at which the VM's data may have changed, if that was after the backup.
+fn last_write_ms(vm: &Vm, point: &RecoveryPoint, volumes: &[&NamedVolume]) -> Option<u64> {
     if vm.is_active() {
-        return now_ms;
+        return Some(u64::MAX);
     }
-    let mut last_ms = 0;
-    for (index, (_, at, kind)) in vm.history.iter().enumerate() {
+    let mut last_ms = None;
+    for (index, (seq, at, kind)) in vm.history.iter().enumerate() {
+        // A snapshot's id is the entry that requested it, or higher in a restored cluster.
+        let is_later = at.millis() > point.taken_ms || point.snapshot.is_some_and(|snapshot| seq > snapshot.0);
         // The oldest event stands for those that have been dropped.
-        if index == 0 || !leaves_data_alone(&kind) {
-            last_ms = at.millis();
+        if is_later && (index == 0 || !leaves_data_alone(&kind)) {
+            last_ms = Some(at.millis());
         }
     }
     for volume in volumes {
         // A write to a volume needs the removal of its layers, and another VM needs it detached.
         let layer = point.snapshot.and_then(|snapshot| volume.layer(vm.id, snapshot));
         if layer.is_none_or(|layer| layer.was_detached) {
-            last_ms = last_ms.max(volume.changed.millis());
+            last_ms = last_ms.max(Some(volume.changed.millis()));
         }
     }
     last_ms
