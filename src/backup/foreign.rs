@@ -1,7 +1,6 @@
 //! The entries that file managers, NAS software and fsck leave in a backup directory. They are ignored, and never
 //! deleted.
 
-use super::store::{CHUNKS, CLUSTERS, MANIFESTS, TEMPORARY};
 use std::path::Path;
 
 /// As in `.DS_Store`, `._NAME`, `@eaDir`, `#recycle` and `$RECYCLE.BIN`. No VM, volume or plan has such a name.
@@ -9,17 +8,13 @@ const FIRST_CHARACTERS: [char; 4] = ['.', '@', '#', '$'];
 const NAMES: [&str; 4] = ["Thumbs.db", "desktop.ini", "lost+found", "System Volume Information"];
 
 pub(super) fn is_foreign(name: &str) -> bool {
-    // The cluster's backup is written under this name.
-    if name == TEMPORARY {
-        return false;
-    }
     name.starts_with(FIRST_CHARACTERS) || NAMES.contains(&name)
 }
 
-/// The options that keep them out of an off-site copy, which would fail at one that it may not read.
+/// The options that keep those in `parents` out of an off-site copy, which would fail at an unreadable one.
 ///
 /// The patterns are absolute, because restic would match others against the parents of `dir` too.
-pub(super) fn restic_excludes(dir: &Path) -> Vec<String> {
+pub(super) fn restic_excludes(dir: &Path, parents: &[&str]) -> Vec<String> {
     let Ok(dir) = dir.canonicalize() else { return Vec::new() };
     let mut escaped = String::new();
     for character in dir.to_string_lossy().chars() {
@@ -29,7 +24,7 @@ pub(super) fn restic_excludes(dir: &Path) -> Vec<String> {
         escaped.push(character);
     }
     let mut options = Vec::new();
-    for parent in [CHUNKS, &format!("{CHUNKS}/??"), MANIFESTS, CLUSTERS] {
+    for parent in parents {
         options.extend(FIRST_CHARACTERS.map(|first| format!("--exclude={escaped}/{parent}/{first}*")));
         options.extend(NAMES.map(|name| format!("--exclude={escaped}/{parent}/{name}")));
     }

@@ -155,7 +155,8 @@ impl Store {
     /// The sorted names in a subdirectory, which need not exist, without the foreign ones.
     pub(super) fn names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
         let mut names = self.all_names(subdirectory)?;
-        names.retain(|name| !is_foreign(name));
+        // The cluster's backup is written under that name.
+        names.retain(|name| name == TEMPORARY || !is_foreign(name));
         Ok(names)
     }
 

@@ -140,7 +140,7 @@ impl<'a> Repository<'a> {
     fn add_copy(&self, options: &[&str]) -> Result<String, Failure> {
         let Repository { restic, key } = self;
         let arguments = ["--json", "--quiet", HOST, "--tag", key, CHUNKS, MANIFESTS, CLUSTERS, EXPIRED];
-        let excludes = restic_excludes(&restic.dir);
+        let excludes = restic_excludes(&restic.dir, &[CHUNKS, &format!("{CHUNKS}/??"), MANIFESTS, CLUSTERS]);
         let excludes = Vec::from_iter(excludes.iter().map(String::as_str));
         let output = restic.run("backup", &[options, &excludes, &arguments].concat())?;
         let summary: Message = parse_json("restic backup", output.lines().last().unwrap_or_default().as_bytes())?;
