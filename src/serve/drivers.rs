@@ -64,7 +64,7 @@ impl HostDrivers {
                 }
             }
             blixard_config::Hypervisor::None => {
-                // The host may have run guests before. Those that remain can be stopped, and get no rights by their uid.
+                // The host may have run guests before. Those that remain can be stopped, and stay anonymous.
                 let host = HostParts {
                     deadlines: DeadlineDir::of_host(),
                     guest_uid_base: rustix::process::geteuid().is_root().then_some(GUEST_UID_BASE),

@@ -160,7 +160,7 @@ impl ClockOffsets {
 /// A node on one of the lab's hosts.
 pub struct Node {
     pub index: usize,
-    /// `qemu` or `simulated`.
+    /// `qemu`, `simulated` or `none`.
     pub hypervisor: &'static str,
     /// Extra arguments for every start.
     pub flags: Vec<String>,
@@ -171,6 +171,8 @@ pub struct Node {
     pub images: Option<PathBuf>,
     /// A directory that comes first in PATH.
     pub programs: Option<PathBuf>,
+    /// That directory is all of PATH.
+    pub has_only_those_programs: bool,
     data: PathBuf,
     mount: PathBuf,
     log_file: PathBuf,
@@ -191,6 +193,7 @@ impl Node {
             program: env!("CARGO_BIN_EXE_blixard").into(),
             images: None,
             programs: None,
+            has_only_those_programs: false,
             data: dir.join("data"),
             mount: dir.join("n"),
             log_file: dir.join("trace"),
@@ -218,7 +221,8 @@ impl Node {
         self.clocks.wrap(&mut command);
         command.arg(program);
         if let Some(dir) = &self.programs {
-            command.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
+            let others = if self.has_only_those_programs { String::new() } else { std::env::var("PATH").unwrap() };
+            command.env("PATH", format!("{}:{others}", dir.display()).trim_end_matches(':'));
         }
         command.args(arguments).stdin(Stdio::null());
         command.env("BLIXARD", format!("unix!{}/sock", self.data.display())).env("BLIXARD_DATA", &self.data);

@@ -2,7 +2,7 @@
 
 use super::shared_storage::{self, with_ingress, with_outside};
 use super::shell::Shell;
-use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
+use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor, form_cluster, new_nodes};
 use crate::support::images::images;
 use crate::transcript::{check_output, load_steps, to_script};
 
@@ -33,6 +33,26 @@ fn with_own_images(lab: &Lab, hosts: usize) -> Vec<Node> {
         node.start(&[]);
     }
     nodes
+}
+
+/// Alpha is a witness. It has no images, and none of the programs for guests.
+fn with_witness(lab: &Lab, hosts: usize) -> Vec<Node> {
+    let programs = lab.dir().join("witness-programs");
+    std::fs::create_dir(&programs).unwrap();
+    let path = std::env::var("PATH").unwrap();
+    for name in ["bash", "findmnt", "fusermount3", "ip", "mount", "nsenter", "setpriv", "ss", "umount"] {
+        let found = std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.exists());
+        std::os::unix::fs::symlink(found.unwrap(), programs.join(name)).unwrap();
+    }
+    let images = lab.dir().join("witness-images");
+    std::fs::create_dir(&images).unwrap();
+    let mut nodes = new_nodes("qemu", lab, hosts);
+    let witness = &mut nodes[0];
+    witness.hypervisor = "none";
+    witness.images = Some(images);
+    witness.programs = Some(programs);
+    witness.has_only_those_programs = true;
+    form_cluster(nodes)
 }
 
 fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
@@ -97,6 +117,16 @@ fn a_guest_is_paused_while_its_storage_move_lacks_a_daemon() {
 #[test]
 fn a_plan_saves_prunes_copies_and_restores() {
     run(local, 2, "plans");
+}
+
+#[test]
+fn a_witness_votes_and_holds_backups_but_nothing_else() {
+    run(with_witness, 3, "witness");
+}
+
+#[test]
+fn a_lost_nodes_disks_are_recovered_from_one_intact_backup() {
+    run(local, 3, "recover-disks");
 }
 
 #[test]
@@ -279,7 +309,6 @@ mod soak {
 
     mod qemu_upgrade {
         use super::*;
-        use crate::cluster::lab::{form_cluster, new_nodes};
 
         /// Beta runs a copy of QEMU, which the upgrade does not replace.
         fn with_old_qemu_on_beta(lab: &Lab, hosts: usize) -> Vec<Node> {
@@ -338,6 +367,12 @@ mod soak {
         fn postgresql_keeps_its_rows() {
             assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
             run(local, 2, "postgres");
+        }
+
+        #[test]
+        fn postgresql_survives_its_host_with_a_plan_and_a_witness() {
+            assert!(std::env::var_os("BLIXARD_POSTGRES").is_some(), "run ./soak services, which builds the image");
+            run(with_witness, 3, "two-hosts");
         }
 
         #[test]
@@ -465,6 +500,15 @@ mod soak {
         }
     }
 
+    mod plan_runs {
+        use super::*;
+
+        #[test]
+        fn leave_the_layers_the_directory_and_the_daemons_level() {
+            run(local, 2, "plan-runs");
+        }
+    }
+
     mod plans {
         use super::*;
 
@@ -476,6 +520,16 @@ mod soak {
         #[test]
         fn a_repository_is_repaired_and_shared() {
             run(local, 1, "offsite");
+        }
+
+        #[test]
+        fn a_dead_hosts_guests_are_recovered_and_their_later_data_is_kept() {
+            run(local, 3, "recover");
+        }
+
+        #[test]
+        fn a_host_that_was_only_cut_off_ends_its_recovered_guest() {
+            run(local, 3, "recover-cut-off");
         }
 
         #[test]
