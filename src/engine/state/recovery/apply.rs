@@ -2,7 +2,7 @@
 
 use super::stranded::CHOOSE_UNSAVED;
 use super::switch::switch;
-use super::{Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, automatic};
+use super::{Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, policy};
 use crate::event::truncate_message;
 use crate::machine::transaction::Transaction;
 use crate::vm::device::ATTACHED_VOLUMES_MAX;
@@ -185,7 +185,7 @@ fn objection(state: &State, vm: &Vm, recovery: &Recovery, backup: &SavedBackup) 
             volume.name, backup.name
         ));
     }
-    if recovery.is_automatic { automatic::objection(state, vm, recovery.from, backup) } else { None }
+    if recovery.is_automatic { policy::objection(state, vm, recovery.from, backup) } else { None }
 }
 
 fn end(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) -> Result<Reply, Refusal> {
@@ -200,13 +200,13 @@ fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
     announce_volumes(tx, &recovery);
     let Some(node) = tx.state.nodes.get(recovery.from) else { return VmTransition::Changed(EventKind::Set) };
     let event = vm.record_failure(node, reason);
-    automatic::back_off(vm, tx.cx.now.millis());
+    policy::back_off(vm, tx.cx.now.millis());
     VmTransition::Changed(event)
 }
 
 pub(crate) fn cancel(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
     let change = fail(tx, vm, reason);
-    automatic::give_up(vm);
+    policy::give_up(vm);
     change
 }
 
@@ -268,7 +268,7 @@ pub(crate) fn node_back(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Ref
         }
     }
     drop_records(tx, node.id);
-    automatic::retry_now(tx);
+    policy::retry_now(tx);
     Ok(())
 }
 

@@ -14,6 +14,7 @@
 pub(crate) mod apply;
 pub(crate) mod automatic;
 mod kept;
+mod policy;
 mod stranded;
 mod switch;
 

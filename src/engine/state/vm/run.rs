@@ -14,7 +14,7 @@ pub struct Run {
     pub allocated_bytes: u64,
     /// The vCPUs allocated to it on its node; 0 if none.
     pub allocated_cpus: u32,
-    /// True if it was started with `ha=restart` or `ha=restore`, so that its node kills it on failing to renew the lease.
+    /// True unless it was started with `ha=stay`. Its node then kills it on failing to renew the lease.
     pub fenced: bool,
     /// True if a process of an earlier, unfenced generation may still exist.
     pub unfenced_before: bool,

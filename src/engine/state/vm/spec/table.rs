@@ -105,7 +105,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "ha",
         settable!(ha, Keyword(HaPolicy::WORDS)),
-        "if its node is lost: stay, restart on another one (not with a local disk), or restore its last backup there",
+        "if its node is lost: stay; restart elsewhere (not with a local disk); or restore its backup",
     )
     .at_next_start()
     .dropped_by(TRIALS),

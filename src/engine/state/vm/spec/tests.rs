@@ -57,6 +57,7 @@ fn each_heir_gets_its_attributes() {
         ("--GR-N-", "ip publish protect mac uuid"),
         ("--G--N-", "users expires expire-volumes public hostdev host"),
         ("CF-R-N-", "tags"),
+        ("CFGR-N-", "max-loss restore-after"),
         ("CFGRT--", "secret"),
         ("CFGR-N-", "restart ha affinity anti-affinity on-unhealthy snapshot-every nic after tree http idle cors"),
         (
@@ -174,8 +175,10 @@ fn exactly_the_attributes_that_the_first_release_cannot_store_need_newer_rules()
         let (mut spec, mut changes) = (VmSpec::default(), SpecChanges::default());
         TABLE.parse(&mut spec, &attrs).unwrap();
         TABLE.parse_given(&mut changes, &attrs).unwrap();
-        assert_eq!(spec.since() == ENTRY_FORMAT_MIN, postcard::to_stdvec(&spec).is_ok(), "{attrs:?}");
-        assert_eq!(changes.since() == ENTRY_FORMAT_MIN, postcard::to_stdvec(&changes).is_ok(), "{attrs:?}");
+        // A new variant can be encoded, but that release could not decode it.
+        let is_known = spec.ha != HaPolicy::Restore;
+        assert_eq!(spec.since() == ENTRY_FORMAT_MIN, is_known && postcard::to_stdvec(&spec).is_ok(), "{attrs:?}");
+        assert_eq!(changes.since() == ENTRY_FORMAT_MIN, is_known && postcard::to_stdvec(&changes).is_ok(), "{attrs:?}");
     }
 }
 

@@ -246,11 +246,16 @@ impl NamedVolume {
         if self.is_protected { Err(self.busy("it is protected; 'set protect=no' first")) } else { Ok(()) }
     }
 
-    /// Fails for a kept volume whose node has not returned. Only this record tells that node what the files are.
+    /// Fails while only this record tells its node what the old files are, unless that node cannot take them over.
     fn check_not_awaiting_node(&self, state: &State) -> Result<(), Refusal> {
-        let Some(node) = self.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
-        if self.awaits_old_disk() && !node.is_live() {
+        let Some(node) = self.node.and_then(|id| state.nodes.get(id)).filter(|_| self.awaits_old_disk()) else {
+            return Ok(());
+        };
+        if !node.is_live() {
             return Err(self.busy(&format!("it waits for node '{}'; if that never returns, forget it", node.name)));
+        }
+        if self.error.is_none() {
+            return Err(self.busy("its node is taking over the old disk; wait for that"));
         }
         Ok(())
     }

@@ -1,0 +1,87 @@
+//! The conditions of `ha=restore`: which backups it may use, and when it tries next.
+
+use super::{Automatic, SavedBackup};
+use crate::machine::transaction::Transaction;
+use crate::{HaPolicy, Node, NodeId, State, Vm};
+use blixard_text::duration;
+use std::sync::Arc;
+
+/// The delay after the first failed attempt. It doubles with each, because every attempt raises events.
+const RETRY_FIRST_MS: u64 = 60_000;
+const RETRY_MAX_MS: u64 = 3_600_000;
+
+/// Why `ha=restore` must not use this backup.
+pub(super) fn objection(state: &State, vm: &Vm, node: NodeId, backup: &SavedBackup) -> Option<String> {
+    let lost_ms = state.clocks.wall().wall_ms(state.nodes.get(node)?.lost_ms());
+    let loss_ms = lost_ms.saturating_sub(backup.taken_ms);
+    let limit_ms = vm.spec.max_loss_ms.unwrap_or_default();
+    if loss_ms <= limit_ms {
+        return None;
+    }
+    Some(format!(
+        "its newest intact backup, {}, is from {} before its node was lost, which exceeds max-loss={}; raise that, or \
+         use 'blixard node recover'",
+        backup.name,
+        duration::print(loss_ms.next_multiple_of(1_000)),
+        duration::print(limit_ms)
+    ))
+}
+
+/// Follows a failed attempt.
+pub(super) fn back_off(vm: &mut Vm, now_ms: u64) {
+    let Some(schedule) = vm.schedule().filter(|schedule| schedule.due_ms.is_some()) else { return };
+    let delay_ms = RETRY_FIRST_MS.saturating_mul(1 << schedule.failures.min(16)).min(RETRY_MAX_MS);
+    // An admin's attempt must not shorten the wait for a reboot.
+    let due_ms = now_ms.saturating_add(delay_ms).max(schedule.lost_ms.saturating_add(vm.spec.restore_wait_ms()));
+    let failures = schedule.failures.saturating_add(1);
+    vm.set_schedule(Automatic { due_ms: Some(due_ms), failures, max_loss_ms: vm.spec.max_loss_ms, ..schedule });
+}
+
+/// Follows a cancelled attempt.
+pub(super) fn give_up(vm: &mut Vm) {
+    if let Some(schedule) = vm.schedule() {
+        vm.set_schedule(Automatic { due_ms: None, ..schedule });
+    }
+}
+
+/// A node that has returned may have a plan or room.
+pub(super) fn retry_now(tx: &mut Transaction<'_>) {
+    let is_delayed = |vm: &&Arc<Vm>| vm.schedule().is_some_and(|own| own.failures > 0 && own.due_ms.is_some());
+    for vm in Vec::from_iter(tx.state.vms.iter().filter(is_delayed).cloned()) {
+        let mut vm = Vm::clone(&vm);
+        if let Some(schedule) = vm.schedule() {
+            vm.set_schedule(Automatic { failures: 0, ..schedule });
+            tx.state.vms.annotate(tx.cx, vm);
+        }
+    }
+}
+
+impl Vm {
+    pub(super) fn wants_restore(&self) -> bool {
+        self.spec.ha == HaPolicy::Restore && self.runs_after_recovery()
+    }
+
+    pub(super) fn schedule(&self) -> Option<Automatic> {
+        self.recovery.as_ref().filter(|record| !record.is_done())?.automatic
+    }
+
+    pub(super) fn set_schedule(&mut self, schedule: Automatic) {
+        if let Some(record) = &mut self.recovery {
+            Arc::make_mut(record).automatic = Some(schedule);
+        }
+    }
+
+    /// Its schedule under its present attributes.
+    pub(super) fn next_schedule(&self, node: &Node) -> Automatic {
+        let max_loss_ms = self.spec.max_loss_ms;
+        let stored = self.schedule();
+        let lost_ms = stored.map_or_else(|| node.lost_ms(), |schedule| schedule.lost_ms);
+        match stored {
+            Some(delayed) if delayed.failures > 0 && delayed.max_loss_ms == max_loss_ms => delayed,
+            _ => {
+                let due_ms = Some(lost_ms.saturating_add(self.spec.restore_wait_ms()));
+                Automatic { lost_ms, due_ms, failures: 0, max_loss_ms }
+            }
+        }
+    }
+}
