@@ -55,7 +55,9 @@ fn describe(catalog: &Catalog, vm: &SavedDisk) -> SavedBackup {
             volumes.push(identity.clone());
         }
     }
-    SavedBackup { plan: String::new(), name: vm.backup.clone(), taken_ms: vm.created_ms, order: vm.rank, volumes }
+    // The rank is the cluster's time at its end, so a host whose clock was ahead cannot make it pass for newer.
+    let taken_ms = vm.created_ms.min(vm.rank);
+    SavedBackup { plan: String::new(), name: vm.backup.clone(), taken_ms, order: vm.rank, volumes }
 }
 
 async fn send_file(mut store: Store, backup: &str, file: &SavedFile, output: &mut impl Write) -> Result<(), Failure> {

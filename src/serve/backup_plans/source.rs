@@ -58,7 +58,12 @@ struct Asker {
 type Pieces = mpsc::Sender<Bytes>;
 
 impl Asker {
+    /// The work starts with the first read, because a write through FUSE comes from outside the runtime.
     fn ask(self: Arc<Self>, plan: String, query: Query) -> Answer {
+        stream::once(async move { self.start(plan, query) }).flatten().boxed()
+    }
+
+    fn start(self: Arc<Self>, plan: String, query: Query) -> Answer {
         let (sender, mut receiver) = mpsc::channel(PIECES_AHEAD);
         let reader = READER.spawn(async move { self.read(&plan, query, sender).await });
         // The answer is complete only if the task has succeeded. Dropping the stream ends the task.

@@ -194,7 +194,11 @@ fn leaves_data_alone(event: &EventKind) -> bool {
         // A suspend also takes a snapshot.
         EventKind::DiskJob(DiskJobEvent::Taking | DiskJobEvent::Taken, name) => name.starts_with("backup-"),
         EventKind::DiskJob(DiskJobEvent::Removing | DiskJobEvent::Removed, _) => true,
-        EventKind::OperationDone(kind) | EventKind::OperationFailed(kind, _) => *kind == OperationKind::Backup,
+        EventKind::OperationDone(kind) | EventKind::OperationFailed(kind, _) => {
+            matches!(kind, OperationKind::Backup | OperationKind::Recover)
+        }
+        // Only `Recovered` changes the disks.
+        EventKind::Recovering(_) => true,
         EventKind::Set | EventKind::Plan(..) | EventKind::Moving(_) | EventKind::DiskMoved => true,
         _ => false,
     }

@@ -14,7 +14,7 @@ use blixard_util::mutants::{Mutant, injected};
 /// Follows the renewal of the submitting node's lease.
 pub(crate) fn lease_renewed(tx: &mut Transaction<'_>) {
     // One node's renewals are often enough, however large the cluster is.
-    let first = tx.state.nodes.iter().find(|node| !node.lease.expired && node.lease.counter > 0);
+    let first = tx.state.nodes.iter().find(|node| node.is_live() && node.lease.counter > 0);
     if first.is_some_and(|node| node.id == tx.cx.node) {
         settle(tx);
     }
