@@ -156,6 +156,24 @@ reload_driver() {
 
 crash_and_start() { kill -KILL "$pid" && eventually has vms/g state failed && blixard start g; }
 
+# Beta loses its vote for a while, because alpha alone would have no quorum.
+lose_host_and_recover() {
+    local kept
+    [ -z "$(value vms/g storage)" ] || return 0
+    has vms/g node beta || blixard migrate g || return
+    inside sync && blixard plan create walk "dir=$SCRATCH/backups" node=alpha vms=g && blixard plan run walk || return
+    blixard node demote beta && eventually has . raft-voters 1 || return
+    lab kill beta
+    kill -KILL "$(value vms/g pid)" && eventually has nodes/beta state lost || return
+    blixard node recover beta --host-off --mixed --yes && blixard plan delete walk && rm -r "$SCRATCH/backups" || return
+    lab start beta
+    for kept in volumes/*-kept; do
+        eventually has "$kept" state ready
+        blixard volume set "${kept#*/}" protect=no && blixard volume delete "${kept#*/}" || return
+    done
+    blixard node promote beta && eventually has . raft-voters 2
+}
+
 restart_daemon() {
     local node
     node=$(value vms/g node)

@@ -237,6 +237,15 @@ impl Model {
         self.begin_process(Origin::Fork) && self.enter(Power::Running)
     }
 
+    /// The backup is taken just before the loss, so it has every write. The step leaves out a VM on shared storage.
+    pub fn recover(&mut self) -> bool {
+        if self.is_root_shared {
+            return true;
+        }
+        self.snapshots.clear();
+        self.begin_process(Origin::Boot)
+    }
+
     pub fn is_volume_in_snapshot(&self) -> bool {
         self.snapshots.iter().any(|snapshot| snapshot.volume.is_some())
     }

@@ -171,6 +171,7 @@ pub const STEPS: &[Step] = &[
     step("guest stop", "stop_from_inside", |vm| vm.enter(Power::Stopped)),
     step("guest driver", "reload_driver", |_| true),
     step("guest power-off", "power_off_from_inside", |vm| vm.enter(Power::Stopped)),
+    step("guest loses its host", "lose_host_and_recover", Model::recover).when(|vm| !vm.is_root_shared),
     step("qemu killed", "crash_and_start", |vm| vm.enter(Power::Stopped) && vm.start()),
     step("daemon killed", "restart_daemon", |vm| {
         vm.origin = Origin::Adoption;
