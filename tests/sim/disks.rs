@@ -196,7 +196,10 @@ impl DiskModel {
 
     /// Stores the contents that a migration has sent.
     pub fn mirror(&mut self, key: DiskCopy, contents: u64) {
-        self.replace(key, contents);
+        // A volume that no guest has written yet has no blocks.
+        if contents != 0 {
+            self.replace(key, contents);
+        }
     }
 
     /// Whether the authoritative copy has the VM's last write.

@@ -635,7 +635,7 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
     let mut simulation = Simulation::new(world, dir)?;
     simulation.form()?;
     // A recovery begins only when a lease has expired, so that scenario needs the time for several outages.
-    let extra_ms = if world.config.recovery.is_some() { 50_000 } else { 0 };
+    let (extra_ms, step_max_ms) = if world.config.recovery.is_some() { (50_000, 25) } else { (0, 10) };
     let duration_ms = world.random().between(40_000, 70_000) + extra_ms;
     let ends = world.now() + duration_ms;
     let mut faults = FaultSchedule::new(&simulation, world.now(), duration_ms);
@@ -650,7 +650,7 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
         recovery_faults.step(&mut simulation, &mut faults);
         superseded.step(&simulation);
         operator.step(&mut simulation);
-        let dt_ms = world.random().between(1, 10);
+        let dt_ms = world.random().between(1, step_max_ms);
         simulation.advance(dt_ms)?;
         // Stop at the first violation: later ones are usually its consequences.
         if !world.violations().is_empty() {

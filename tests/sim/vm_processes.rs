@@ -163,6 +163,8 @@ pub struct VmProcesses {
 
 /// The longest delay before a fence runs after its host resumes.
 const FENCE_DELAY_MAX_MS: u64 = 400;
+/// With `--recovery`, the share of the steps in which no guest writes.
+const GUESTS_PAUSE_PERCENT: u64 = 96;
 
 impl VmProcesses {
     /// The (host, vm, generation) of each running process.
@@ -259,7 +261,9 @@ impl VmProcesses {
             let ((_, pid), ()) = entry.remove_entry();
             self.terminate(world, pid, VmExit::Killed);
         }
-        if world.config.migration.is_some() {
+        // The guests' writes take most of a run's time. Only a migration needs one in every step.
+        let guests_pause = world.config.recovery.is_some() && world.random().percent(GUESTS_PAUSE_PERCENT);
+        if world.config.migration.is_some() && !guests_pause {
             self.all.clone().values().for_each(|machine| self.run_guest(world, machine));
         }
     }

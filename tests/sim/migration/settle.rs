@@ -13,9 +13,11 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let (state, members) = (world.reference().state.clone(), simulation.members());
     let lost = world.reference().snapshots.lost.clone();
     let restored = world.reference().recoveries.restored_disks.clone();
+    let abandoned = world.reference().recoveries.abandoned.clone();
     let was_lost = |disk: &Disk| disk.id.since != 0 && !restored.contains(&(disk.key, disk.id.since));
     let is_kept = |key: &DiskCopy| match key.storage {
         Storage::Host(host) if !members.contains(&host) => true,
+        _ if abandoned.contains(key) => true,
         // Once a disk was lost with its node, agents keep any other copy for the operator.
         _ => match state.disk(key.disk) {
             Some(disk) => was_lost(&disk) || DiskCopy::of(&disk) == Some(*key),

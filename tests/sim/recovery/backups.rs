@@ -132,13 +132,11 @@ async fn run_once(world: &World, host: usize, engine: &Engine, name: &str) -> Re
 /// Reads all disks at once, as a snapshot would. Returns None if the VM cannot be saved now.
 fn take(world: &World, state: &State, vm: &Vm, plan: &str, host: usize) -> Option<Backup> {
     let node = state.nodes.get(vm.node?)?;
-    if !node.is_live() || !answers(world, host, node.id.0 as usize - 1) || !vm.operations.is_empty() {
+    if vm.is_diskless() || !node.is_live() || !answers(world, host, node.id.0 as usize - 1) || !vm.operations.is_empty()
+    {
         return None;
     }
-    let mut disks = BTreeMap::new();
-    if !vm.is_diskless() {
-        disks.insert(None, world.disks().read(DiskCopy::of(&vm.disk())?)?);
-    }
+    let mut disks = BTreeMap::from([(None, world.disks().read(DiskCopy::of(&vm.disk())?)?)]);
     for volume in state.volumes.attached_to(vm).filter(|volume| !volume.settings.skips_backups) {
         disks.insert(Some(volume.identity()), world.disks().read(DiskCopy::of(&volume.disk(state))?)?);
     }

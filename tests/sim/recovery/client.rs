@@ -16,30 +16,31 @@ pub async fn act(client: &mut SimClient) {
     let world = client.world.clone();
     let node = world.name_of(world.random().index(world.nodes));
     let is_running = |vm: &Vm| vm.actual == ActualState::Running;
-    let choice = world.random().below(2_000);
+    let choice = world.random().below(1_000);
     match choice {
-        0..100 => create_vm(client).await,
-        100..140 => send(client, "start", |vm| !vm.is_active()).await,
-        140..180 => create_volume(client).await,
-        180..240 => attach(client).await,
-        240..243 => detach(client).await,
-        243..275 => recover(client).await,
-        275..278 => cancel(client).await,
-        278..290 => {
+        0..200 => create_vm(client).await,
+        200..400 => send(client, "start", |vm| vm.actual == ActualState::Defined).await,
+        400..410 => send(client, "start", |vm| !vm.is_active()).await,
+        410..470 => create_volume(client).await,
+        470..520 => attach(client).await,
+        520..522 => detach(client).await,
+        522..552 => recover(client).await,
+        552..554 => cancel(client).await,
+        554..560 => {
             // A running VM gets its fence only at its next start.
             let line = format!("set {}", restore_policy(&mut world.random()));
             send(client, &line, is_running).await;
         }
-        290..294 => send(client, "set ha=stay", |_| true).await,
-        294..302 => client.send_vm_verb().await,
-        302..306 => client.send_node_verb().await,
-        306..330 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
-        330..370 => migrate_back(client).await,
-        370..374 => send(client, "snapshot", |vm| vm.volume.snapshots.len() < 2).await,
-        374..377 => send(client, "suspend", is_running).await,
-        377..380 => send(client, "set idle=10s", is_running).await,
-        380..390 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
-        390..396 => delete_kept_volume(client).await,
+        560 => send(client, "set ha=stay", |_| true).await,
+        561..567 => client.send_vm_verb().await,
+        567..569 => client.send_node_verb().await,
+        569..585 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
+        585..610 => migrate_back(client).await,
+        610..613 => send(client, "snapshot", |vm| vm.volume.snapshots.len() < 2).await,
+        613..615 => send(client, "suspend", is_running).await,
+        615..617 => send(client, "set idle=10s", is_running).await,
+        617..625 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
+        625..629 => delete_kept_volume(client).await,
         _ => {}
     }
 }
@@ -58,8 +59,12 @@ async fn create_vm(client: &SimClient) {
     let token = world.history().next_token();
     let line = {
         let mut random = world.random();
-        let disk = ["", "disk=1M", "disk=1M storage=local", "disk=1M storage=local"][random.index(4)];
-        let ha = if random.percent(40) { restore_policy(&mut random) } else { "ha=stay".to_owned() };
+        let disk = match random.below(100) {
+            0..12 => "",
+            12..35 => "disk=1M",
+            _ => "disk=1M storage=local",
+        };
+        let ha = if random.percent(50) { restore_policy(&mut random) } else { "ha=stay".to_owned() };
         let memory = ["128M", "256M", "640M"][random.index(3)];
         format!("image=tiny memory={memory} restart=always {ha} {disk} grace={token}ms")
     };
@@ -70,6 +75,9 @@ async fn create_vm(client: &SimClient) {
 
 async fn create_volume(client: &SimClient) {
     let number = client.world.random().below(VOLUME_NAMES);
+    if client.world.reference().state.volumes.named(&format!("v{number}")).is_some() {
+        return;
+    }
     let attributes = match number {
         0 => "backup=no storage=local",
         1 | 2 => "",
@@ -87,6 +95,10 @@ pub fn is_off(world: &World, node: NodeId) -> bool {
 
 async fn recover(client: &SimClient) {
     let world = &client.world;
+    let Some(config) = world.config.recovery else { return };
+    if !world.random().percent(config.admin_percent) {
+        return;
+    }
     let state = world.reference().state.clone();
     // The state must refuse it for any other node.
     let is_any_node = world.random().percent(5);
@@ -97,8 +109,7 @@ async fn recover(client: &SimClient) {
     {
         line += &format!(" vms={}", vm.id);
     }
-    let may_lie = world.config.recovery.is_some_and(|config| config.has_false_statements);
-    if is_off(world, node.id) || may_lie && world.random().percent(50) {
+    if is_off(world, node.id) || config.has_false_statements && world.random().percent(50) {
         line += " host-off=yes";
     }
     if world.random().percent(50) {

@@ -13,7 +13,7 @@ use blixard::engine::state::{VmId, VmVerb, VolumeId};
 use std::collections::BTreeSet;
 
 /// Enough for the first VMs to start and be saved.
-const FIRST_OUTAGE_MS: u64 = 12_000;
+const FIRST_OUTAGE_MS: u64 = 16_000;
 const OUTAGES: &[Outage] =
     &[Outage::Power, Outage::Power, Outage::Network, Outage::Network, Outage::Daemon, Outage::FrozenHost];
 
@@ -147,11 +147,17 @@ fn inject(simulation: &mut Simulation, schedule: &mut FaultSchedule, state: &Sta
     let long_ms = world.random().between(14_000, 22_000);
     let choice = world.random().below(100);
     match choice {
-        0..25 => {
+        0..20 => {
             world.fault(format_args!("node {} returns", lost + 1));
             simulation.end_outage(lost);
         }
-        25..40 => take_down(simulation, schedule, victim, long_ms),
+        // A smaller cluster would only lose its quorum.
+        20..35 if acting != lost && world.raft().voters() >= 5 => {
+            take_down(simulation, schedule, acting, long_ms);
+            world.fault(format_args!("node {} stays away until the target is lost too", lost + 1));
+            simulation.kill(lost, long_ms + 5_000);
+        }
+        20..40 => take_down(simulation, schedule, victim, long_ms),
         40..44 => schedule.inject(simulation, FaultKind::IsolateLeader, leader, short_ms),
         44..48 => {
             world.fault(format_args!("the backup directory of node {} is unmounted", plan + 1));

@@ -21,6 +21,8 @@ pub struct RecoveryConfig {
     damaged_percent: u64,
     /// The chance that a request to a plan's node breaks off.
     broken_percent: u64,
+    /// How often an admin acts on a lost node. A slow one leaves time for `ha=restore`.
+    admin_percent: u64,
     /// Admins also write `host-off=yes` for a host that is only cut off.
     has_false_statements: bool,
     /// The share of the clients' actions that come from the workload of `--volumes`.
@@ -36,6 +38,7 @@ impl RecoveryConfig {
             first_plan_host: random.index(hosts),
             damaged_percent: [0, 30, 50][random.index(3)],
             broken_percent: random.below(6),
+            admin_percent: [15, 40, 100][random.index(3)],
             has_false_statements: random.percent(60),
             other_work_percent: [0, 3, 15][random.index(3)],
             fault_percent: random.between(2, 12),

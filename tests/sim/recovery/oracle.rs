@@ -40,6 +40,8 @@ pub struct RecoveryOracle {
     old_disks: BTreeMap<VolumeId, OldDisk>,
     /// The disks that recoveries have made, with their `DiskId::since`.
     pub restored_disks: BTreeSet<(DiskKey, u64)>,
+    /// The old disks whose kept volume was deleted before it had them. They stay for an operator.
+    pub abandoned: BTreeSet<DiskCopy>,
     violations: Vec<String>,
 }
 
@@ -331,13 +333,17 @@ impl RecoveryOracle {
 
     /// The last write of each old guest is always in its old place or in the kept volume.
     fn follow_old_disks(&mut self, step: Step<'_>) {
-        let Step { world, after, .. } = step;
+        let Step { world, before, after } = step;
         for (id, old) in std::mem::take(&mut self.old_disks) {
             let Storage::Host(old_host) = old.copy.storage else { continue };
             if after.nodes.get(id_of(old_host)).is_none() {
                 continue;
             }
             let volume = after.volumes.get(id);
+            if volume.is_none() && before.volumes.get(id).is_some_and(|volume| !volume.is_protected) {
+                self.abandoned.insert(old.copy);
+                continue;
+            }
             let in_volume = world.disks().read(DiskCopy { storage: old.copy.storage, disk: DiskKey::Named(id) });
             let is_pending = volume.is_some_and(|volume| volume.awaits_old_disk());
             let in_old_place = world.disks().read(old.copy).filter(|_| is_pending);

@@ -260,13 +260,14 @@ fn check_step(before: &State, step: &Step, after: &State) {
     }
 }
 
-/// Only an admin's statement takes a VM that may be running from a lost node, and its old disk is always kept.
+/// Only an admin's statement or a reboot takes a VM that may be running from a lost node. Its old disk is always kept.
 fn check_recovery(before: &State, step: &Step, after: &State, old: &Vm, new: &Vm) {
     let begins = old.operations.recovery().is_none() && new.operations.recovery().is_some();
     let is_restored = old.operations.recovery().is_some() && new.recovery.as_ref().is_some_and(|own| own.is_done());
     if before.is_on_lost_node(old) && (begins || new.node != old.node && !is_restored) {
         let is_stated = matches!(step, Step::Recover { host_is_off: true, .. } | Step::Node(_, NodeVerb::Forget));
-        assert!(is_stated, "vm {} leaves its node at {step:?}", old.id);
+        let has_rebooted = matches!(step, Step::Up(..));
+        assert!(is_stated || has_rebooted, "vm {} leaves its node at {step:?}", old.id);
     }
     let kept = Vec::from_iter(after.kept_volumes(new).filter(|volume| before.volumes.get(volume.id).is_none()));
     let expected = is_restored.then_some((old.disk_node(), true));

@@ -194,7 +194,7 @@ fn the_old_disks_become_protected_volumes_of_the_owner() {
     lose_and_recover(&mut cluster);
     restore(&mut cluster, 1);
     assert_eq!(kept_names(&cluster), ["web-root-kept", "data-kept"]);
-    let event = "recovered beta; kept volumes: web-root-kept, data-kept";
+    let event = "recovered from beta; kept volumes: web-root-kept, data-kept";
     assert!(cluster.events.iter().any(|own| own.kind.to_string() == event), "{:?}", cluster.events);
     for name in kept_names(&cluster) {
         let kept = volume(&cluster, &name);
@@ -204,7 +204,7 @@ fn the_old_disks_become_protected_volumes_of_the_owner() {
     let mut impatient = cluster.clone();
     let _may_be_refused = tell_volume(&mut impatient, "data-kept", super::volumes::protect(false));
     assert_eq!(tell_volume(&mut impatient, "data-kept", VolumeVerb::Delete).unwrap_err().code, Code::Busy);
-    assert_refused(&mut impatient, 1, attach("data-kept"), Code::Busy, "waits for node 'beta'");
+    assert_refused(&mut impatient, 1, attach("data-kept"), Code::Busy, "has yet to take over");
 
     renew(&mut cluster, BETA);
     take_over_old_disks(&mut cluster);
@@ -281,7 +281,7 @@ fn repeating_the_verb_continues_with_the_vms_that_had_no_room_or_no_backup() {
     tell_node(&mut cluster, DELTA, NodeVerb::Cordon);
     let half = VmSpec { memory_bytes: VM_MEMORY_BYTES / 2, ..with_disk() };
     let modest = run_on_beta(&mut cluster, half.clone());
-    let urgent = run_on_beta(&mut cluster, VmSpec { priority: 5, ..half.clone() });
+    let urgent = run_on_beta(&mut cluster, VmSpec { priority: 9, ..half.clone() });
     placed_at(&mut cluster, "gamma", half);
     lose_and_recover(&mut cluster);
     assert_failed(&cluster, modest, "no capacity");
@@ -407,7 +407,7 @@ fn a_node_that_returns_after_the_commit_has_no_say() {
     submit_from(&mut cluster, BETA, node_up("boot-2")).unwrap();
     renew(&mut cluster, BETA);
     let late = Command::VmReport { vm: VmId(1), generation, report: VmReport::PoweredOff };
-    assert_eq!(submit_from(&mut cluster, BETA, late).unwrap_err().code, Code::Stale);
+    assert_eq!(submit_from(&mut cluster, BETA, late).unwrap_err().code, Code::Denied);
     assert_eq!(*cluster.expect_vm(1), recovered);
     assert!(cluster.state.nodes.get(NodeId(BETA)).unwrap().is_live());
 }
