@@ -1,4 +1,7 @@
-//! Benchmarks of an incremental backup beside `restic --stdin`, and of a failover on Ceph. They need root.
+//! Benchmarks of an incremental backup beside `restic --stdin`, of a recovery beside `restic restore`, and of a
+//! failover on Ceph. They need root.
+//!
+//! `--only backup|recovery|failover` runs one. `--mib N` sets the data of the recovery.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[expect(dead_code, reason = "the tests use all of it")]
@@ -94,6 +97,44 @@ fn incremental_backup() {
     run("$B kill db; $B plan verify nightly");
 }
 
+/// The plan's directory is on alpha, and the VM is recovered from one of the other hosts to the other. restic restores
+/// the same data from a local repository. Both start with cold caches, and end with their data on the disk.
+fn recovery(mib: u64) {
+    let lab = Lab::new(3);
+    let mut nodes = lab::cluster_with_hypervisor("qemu", &lab, 3);
+    let setup = format!(
+        "head -c {mib}M /dev/urandom >raw; restic init; restic backup raw; $B node cordon alpha
+        $B launch tiny db memory=128M disk=2G; $B kill db
+        qemu-img convert -n -O qcow2 raw */data/vms/1/disk.qcow2; rm raw
+        $B plan create often dir=$PWD/backups node=alpha keep-last=1; $B plan run often"
+    );
+    shell(&lab, &nodes[0], &setup);
+    let evict = "sync; find backups repository -type f -exec dd if={} iflag=nocache count=0 ';'";
+    let rounds = [(); ROUNDS].map(|()| {
+        let name = nodes[0].value("vms/db/status", "node").unwrap();
+        let host = NAMES.iter().position(|known| *known == name).unwrap();
+        nodes[host].kill();
+        let status = format!("nodes/{name}/status");
+        wait_for("the loss of the node", || nodes[0].value(&status, "state").is_some_and(|state| state == "lost"));
+        let run = |script: &str| shell(&lab, &nodes[0], script);
+        run(evict);
+        let recovered = measure(|| run(&format!("$B node recover {name} --yes")));
+        run(evict);
+        let restored = measure(|| run("restic restore latest --target restored; sync restored/raw"));
+        assert_ne!(nodes[0].value("vms/db/status", "node").unwrap(), name);
+        nodes[host].start(&[]);
+        let kept = "db-root-kept";
+        let remove = format!("$B cat volumes/{kept}/wait; $B volume set {kept} protect=no; $B volume delete {kept}");
+        shell(&lab, &nodes[0], &format!("rm -r restored; {remove}"));
+        [recovered, restored]
+    });
+    println!("the recovery of a stopped VM whose disk has {mib} MiB of data, from another node; median of {ROUNDS}");
+    for (row, name) in ["node recover", "restic restore"].into_iter().enumerate() {
+        let [seconds, read, memory] = [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[row][column])));
+        println!("  {name:<16} {seconds:>6.2} s {read:>6.0} MiB read {memory:>5.0} MiB of memory");
+    }
+}
+
 fn failover() {
     let lab = Lab::new(3);
     let mut nodes = lab::cluster_with_hypervisor("qemu", &lab, 3);
@@ -129,6 +170,17 @@ fn failover() {
 }
 
 fn main() {
-    incremental_backup();
-    failover();
+    let option = |name: &str| std::env::args().skip_while(|argument| argument != name).nth(1);
+    let only = option("--only").unwrap_or_default();
+    assert!(["", "backup", "recovery", "failover"].contains(&&*only), "--only takes backup, recovery or failover");
+    let is_chosen = |name: &str| only.is_empty() || only == name;
+    if is_chosen("backup") {
+        incremental_backup();
+    }
+    if is_chosen("recovery") {
+        recovery(option("--mib").map_or(1024, |mib| mib.parse().expect("--mib takes a number")));
+    }
+    if is_chosen("failover") {
+        failover();
+    }
 }
