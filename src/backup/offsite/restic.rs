@@ -48,7 +48,15 @@ impl From<ResticError> for Failure {
 }
 
 fn last_lines(stderr: &str) -> String {
-    let lines = Vec::from_iter(stderr.lines().filter(|line| !line.is_empty()));
+    let mut lines = Vec::new();
+    for line in stderr.lines().filter(|line| !line.is_empty()) {
+        if line.starts_with('\t') && line.contains(".go:") {
+            // Go's stack trace follows the cause, and begins with the name of a function.
+            lines.pop();
+            break;
+        }
+        lines.push(line);
+    }
     lines.rchunks(ERROR_LINES_MAX).next().unwrap_or_default().join(" ")
 }
 

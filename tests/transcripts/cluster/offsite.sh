@@ -19,7 +19,7 @@ $ [ $(find $SCRATCH/one | foreign) = $count ]; restic ls latest | foreign; value
 0
 0
 3
-[exit 0 1 0 0]
+[exit 1 0]
 
 # Every release of restic gets the certificate.
 $ echo RESTIC_CACERT=$SCRATCH/absent.pem >$SCRATCH/tls; fetch --credentials $SCRATCH/tls
