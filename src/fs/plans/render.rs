@@ -37,8 +37,11 @@ fn whole_view(request: &RequestContext<'_>) -> Result<view::Plan, Refusal> {
 
 /// That warning, if one of these verbs may have caused it.
 pub(super) fn warning_after(request: &RequestContext<'_>, lines: &[AttrLine]) -> Option<String> {
+    // With one node, every choice of VMs has the warning, and repeating it would tell nothing.
+    let is_alone = request.state.nodes.iter().count() == 1;
+    let causes: &[&str] = if is_alone { &["dir"] } else { &["dir", "node", "tag", "vms", "volumes"] };
     let mut given = lines.iter().flat_map(|line| &line.attrs);
-    if !given.any(|attr| matches!(attr.key.as_str(), "node" | "dir" | "tag" | "vms" | "volumes")) {
+    if !given.any(|attr| causes.contains(&attr.key.as_str())) {
         return None;
     }
     same_host::warning(request, plan(request).ok()?)

@@ -26,6 +26,7 @@ $ blixard sql --csv "select name, user, actor from events where event = 'stoppin
 web,root,ann
 
 $ blixard set web owner=ann; mkdir $SCRATCH/saved; blixard plan create nightly dir=$SCRATCH/saved; blixard plan run nightly
+blixard: warning: its directory is on the same host as the disks...
 $ as ann cat backups/nightly/list | grep -c hunter2; blixard user set ann role=viewer; as ann cat backups/nightly/list | tail -n 1
 1
 web@...  2M    -

@@ -9,7 +9,7 @@ $ follow production-cluster 3; follow nightly-backups 1 2; cat vms/web-trial/wai
 running
 $ follow specs-and-ansible 1 2 3; grep -o -m 1 trial $SCRATCH/output | uniq
 trial
-$ follow colleagues 1; (unset BLIXARD XDG_CONFIG_HOME; HOME=$SCRATCH/home follow colleagues 2); grep -cw web $SCRATCH/output
+$ follow colleagues 1; (unset BLIXARD XDG_CONFIG_HOME; HOME=$SCRATCH/home follow colleagues 2); grep -c '^web ' $SCRATCH/output
 1
 $ follow colleagues 3; grep -cw ann users/list
 0

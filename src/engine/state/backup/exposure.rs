@@ -195,7 +195,8 @@ fn leaves_data_alone(event: &EventKind) -> bool {
         EventKind::DiskJob(DiskJobEvent::Taking | DiskJobEvent::Taken, name) => name.starts_with("backup-"),
         EventKind::DiskJob(DiskJobEvent::Removing | DiskJobEvent::Removed, _) => true,
         EventKind::OperationDone(kind) | EventKind::OperationFailed(kind, _) => {
-            matches!(kind, OperationKind::Backup | OperationKind::Recover)
+            // The merge of a volume's layer after a backup counts as a change of devices.
+            matches!(kind, OperationKind::Backup | OperationKind::Devices | OperationKind::Recover)
         }
         // Only `Recovered` changes the disks.
         EventKind::Recovering(_) => true,
