@@ -12,12 +12,12 @@ $ note=$(printf %0200d 0); for write in $(seq 400); do printf "set note=$write-%
 $ for run in $(seq $runs); do blixard plan run often || break; sample; done >$SCRATCH/samples; [ $(wc -l <$SCRATCH/samples) = $runs ]
 
 # The least value of the last sixth is compared with the greatest of the second sixth.
-# The slack is for the allocator, and for connections that come and go.
+# The slack is for connections that come and go, and for the allocator, which settles only after some 350 runs.
 $ column() { cut -d' ' -f$1 $SCRATCH/samples | sed -n "$2p" | sort -n | sed -n "$3p"; }
 $ level() { early=$(column $2 $((runs / 6 + 1)),$((runs / 3)) '$') late=$(column $2 $((runs * 5 / 6 + 1)),$runs 1); [ $late -le $((early + $3)) ] || echo "$1 grew from $early to $late"; }
 $ level layers 1 0; level 'their KiB' 2 0; level 'their allocated KiB' 3 0
 $ level 'files of backups' 4 0; level 'their KiB' 5 64; level 'backups of the cluster' 7 0
-$ level "alpha's KiB" 8 8192; level "alpha's descriptors" 9 2; level "beta's KiB" 10 8192; level "beta's descriptors" 11 2
+$ level "alpha's KiB" 8 12288; level "alpha's descriptors" 9 2; level "beta's KiB" 10 12288; level "beta's descriptors" 11 2
 $ level "QEMU's KiB" 12 8192; level "QEMU's descriptors" 13 0
 $ value vms/db snapshots; ls $dir/manifests | wc -l; blixard plan verify often; blixard plan delete often; clean_up
 1
