@@ -33,7 +33,7 @@ pub fn backup_of(cluster: &Cluster, vm: u64) -> SavedBackup {
         plan: "nightly".to_owned(),
         name: format!("{vm}@now"),
         taken_ms: cluster.now_ms,
-        order: 1,
+        order: cluster.state.now().millis(),
         volumes: volumes.filter(|volume| !volume.settings.skips_backups).map(NamedVolume::identity).collect(),
     }
 }
@@ -454,4 +454,21 @@ fn the_disks_of_a_recovering_vm_cannot_change() {
     cluster.verb(1, VmVerb::Delete).unwrap();
     assert_eq!((&*state_of(&cluster, operation), allocated(&cluster, GAMMA)), ("failed", (0, 0)));
     assert_eq!(volume(&cluster, "data").node, Some(NodeId(BETA)));
+}
+
+#[test]
+fn a_backup_that_a_recovery_has_passed_over_ranks_below_all_of_the_vms_own_history() {
+    let mut cluster = with_data();
+    let at = |cluster: &Cluster, order| SavedBackup { order, ..backup_of(cluster, 1) };
+    let now = cluster.state.now().millis();
+    let [older, used, passed_over] = [now - 3_000, now - 2_000, now - 1_000].map(|order| at(&cluster, order));
+    lose_and_recover(&mut cluster);
+    report(&mut cluster, 1, RecoveryReport::Chosen(used.clone()));
+    report(&mut cluster, 1, DONE);
+    assert_eq!(State::decode(&cluster.state.encode()).unwrap(), cluster.state);
+
+    let later = backup_of(&cluster, 1);
+    let vm = cluster.expect_vm(1);
+    assert!([&passed_over, &older, &used, &later].is_sorted_by(|one, next| vm.rank_of(one) < vm.rank_of(next)));
+    assert!(vm.has_abandoned(&passed_over) && !vm.has_abandoned(&used) && !vm.has_abandoned(&later));
 }

@@ -1,7 +1,7 @@
 //! Exponential backoff for work on a disk, and the moment from which its status shows why it is stalled.
 
+use blixard_engine_volumes::VolumeError;
 use blixard_util::backoff::Backoff;
-use std::fmt::Display;
 use std::time::Duration;
 
 /// The first retries are quick, because another node may not have applied the entry yet.
@@ -21,7 +21,7 @@ impl Retry {
     }
 
     /// None during the first retries, and while the reason stays the same.
-    pub(crate) fn reason_to_show(&mut self, error: &dyn Display) -> Option<String> {
+    pub(crate) fn reason_to_show(&mut self, error: &VolumeError) -> Option<String> {
         let reason = format!("{error}; retrying");
         if self.delay < STALL_DELAY || reason == self.shown {
             return None;

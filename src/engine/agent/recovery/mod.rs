@@ -101,9 +101,8 @@ impl Attempt<'_> {
                 Err(RecoveryError::Source(SourceError::Unusable(_))) => {}
                 Err(error) if error.may_pass() => {
                     blixard_util::info!(vm = %self.vm, %error, "its recovery was interrupted; retrying");
-                    if let Some(reason) = retry.reason_to_show(&error) {
-                        self.report(RecoveryReport::Stalled { reason }).await?;
-                    }
+                    // It is shown at once, because a single try can take a minute.
+                    self.report(RecoveryReport::Stalled { reason: format!("{error}; retrying") }).await?;
                     retry.pause().await;
                 }
                 outcome => return outcome,
@@ -118,7 +117,7 @@ impl Attempt<'_> {
             engine.sync().await?;
             return self.write_disks(None).await;
         }
-        let newest = choice.newest(self.source, surviving_plans(&engine.state()), vm.identity()).await?;
+        let newest = choice.newest(self.source, surviving_plans(&engine.state()), &vm).await?;
         let backup = newest.ok_or(RecoveryError::NoBackup)?;
         // The log orders this after any `Done` of an earlier run of this task, whose disks must then stay.
         self.report(RecoveryReport::Chosen(backup.clone())).await?;

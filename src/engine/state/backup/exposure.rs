@@ -1,9 +1,7 @@
 //! The recovery point of a VM: what it would lose if the host of its local disks died now.
 
 use super::{BackupRecord, Plan};
-use crate::{
-    ActualState, DiskJobEvent, EventKind, NamedVolume, NodeId, OperationKind, SnapshotId, State, Vm, VolumeId,
-};
+use crate::{ActualState, DiskJobEvent, EventKind, NamedVolume, NodeId, OperationKind, SnapshotId, State, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -16,7 +14,8 @@ pub struct RecoveryPoint {
     snapshot: Option<SnapshotId>,
     /// False if the VM had never started.
     has_first_disk: bool,
-    volumes: Vec<VolumeId>,
+    /// Their identities, which outlast a restore.
+    volumes: Vec<String>,
     /// The plan's `node=` and `dir=` at the time. A recovery looks only where they point now.
     node: String,
     dir: String,
@@ -32,7 +31,7 @@ impl RecoveryPoint {
         for volume in state.volumes.attached_to(vm) {
             let is_in_snapshot = base.is_none_or(|base| volume.layer(vm.id, base.id).is_some());
             if is_in_snapshot && !volume.settings.skips_backups {
-                volumes.push(volume.id);
+                volumes.push(volume.identity());
             }
         }
         RecoveryPoint {
@@ -46,7 +45,7 @@ impl RecoveryPoint {
     }
 
     fn has(&self, volume: &NamedVolume) -> bool {
-        self.volumes.contains(&volume.id)
+        self.volumes.contains(&volume.identity())
     }
 }
 

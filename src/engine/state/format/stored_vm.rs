@@ -156,6 +156,8 @@ pub(crate) struct StoredVm {
     hostdev_problems: Vec<crate::hostdev::HostdevProblem>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     recovery: Option<Arc<crate::recovery::RecoveryRecord>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    abandoned: Vec<crate::recovery::AbandonedPeriod>,
 }
 
 impl StoredVm {
@@ -200,6 +202,7 @@ impl From<StoredVm> for Vm {
             plugs: stored.plugs,
             backups: stored.backups,
             recovery: stored.recovery,
+            abandoned: stored.abandoned,
             resume: stored.resume,
             expires_at_ms: stored.expires_at_ms,
             error: stored.error,
@@ -317,6 +320,7 @@ impl From<Vm> for StoredVm {
             kept_awake_by: vm.run.kept_awake_by,
             hostdev_problems: vm.run.hostdev_problems,
             recovery: vm.recovery,
+            abandoned: vm.abandoned,
             is_failing_over: vm.retries.is_failing_over,
             userdata: vm.userdata,
             cloud_init: vm.run.cloud_init,

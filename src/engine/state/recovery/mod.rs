@@ -11,6 +11,7 @@
 //!                             └───────────────────┴─Failed, cancel, node back─▶ the VM is as it was
 //! ```
 
+mod abandoned;
 pub(crate) mod apply;
 pub(crate) mod automatic;
 mod kept;
@@ -18,6 +19,7 @@ mod policy;
 mod stranded;
 mod switch;
 
+pub use abandoned::AbandonedPeriod;
 pub use kept::{FormerDisk, Kept};
 
 use crate::support::keyword_enum::words;
@@ -81,7 +83,7 @@ pub struct SavedBackup {
     pub name: String,
     /// The wall time of its data.
     pub taken_ms: u64,
-    /// Greater for a newer backup, even if a clock was wrong.
+    /// The cluster time of its end, or more. It is greater for a newer backup, even if a clock was wrong.
     pub order: u64,
     /// The [identities](NamedVolume::identity) of its volumes.
     pub volumes: Vec<String>,

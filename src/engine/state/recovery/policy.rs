@@ -12,6 +12,9 @@ const RETRY_MAX_MS: u64 = 3_600_000;
 
 /// Why `ha=restore` must not use this backup.
 pub(super) fn objection(state: &State, vm: &Vm, node: NodeId, backup: &SavedBackup) -> Option<String> {
+    if vm.has_abandoned(backup) {
+        return Some(format!("{}; to accept that, use 'blixard node recover'", backup.describe_abandoned()));
+    }
     let lost_ms = state.clocks.wall().wall_ms(state.nodes.get(node)?.lost_ms());
     let loss_ms = lost_ms.saturating_sub(backup.taken_ms);
     let limit_ms = vm.spec.max_loss_ms.unwrap_or_default();
@@ -19,7 +22,7 @@ pub(super) fn objection(state: &State, vm: &Vm, node: NodeId, backup: &SavedBack
         return None;
     }
     Some(format!(
-        "its newest intact backup, {}, is from {} before its node was lost, which exceeds max-loss={}; raise that, or \
+        "the newest backup that it could use, {}, is from {} before its node was lost, which exceeds max-loss={}; raise that, or \
          use 'blixard node recover'",
         backup.name,
         duration::print(loss_ms.next_multiple_of(1_000)),

@@ -40,7 +40,15 @@ pub(super) fn switch(
         vm.renew_generation_id(tx);
     }
 
-    let skipped = skipped.iter().take(SKIPPED_MAX).map(|reason| truncate_message(reason, ERROR_BYTES_MAX)).collect();
+    let mut skipped =
+        Vec::from_iter(skipped.iter().take(SKIPPED_MAX).map(|text| truncate_message(text, ERROR_BYTES_MAX)));
+    if let Some(backup) = &recovery.backup {
+        if vm.has_abandoned(backup) {
+            skipped
+                .push(format!("its own history, of which no backup is left: {}", backup.describe_abandoned()).into());
+        }
+        vm.abandon_after(backup, tx.cx.now.millis());
+    }
     vm.set_outcome(&lost, Outcome::Done { at_ms: tx.cx.now.millis(), backup: recovery.backup.clone(), skipped });
     let mut summary = lost.name.clone();
     if !kept.is_empty() {

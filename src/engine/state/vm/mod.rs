@@ -151,6 +151,8 @@ pub struct Vm {
     /// One for each plan that saves it.
     pub backups: Vec<BackupRecord>,
     pub recovery: Option<Arc<crate::recovery::RecoveryRecord>>,
+    /// Oldest first.
+    pub abandoned: Vec<crate::recovery::AbandonedPeriod>,
     pub ssh_key_changes: Option<Arc<ssh_keys::SshKeyChanges>>,
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
@@ -220,6 +222,7 @@ impl Vm {
             instance_id: None,
             backups: Vec::new(),
             recovery: None,
+            abandoned: Vec::new(),
             ssh_key_changes: None,
             ip: Some(ip),
             volume: Volume::default(),

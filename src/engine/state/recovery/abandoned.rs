@@ -1,0 +1,48 @@
+//! The backups of a history that a recovery has abandoned.
+//!
+//! A recovery may use a backup although a newer one exists, for example in a plan on the lost node. The VM goes on from
+//! the older data, so the newer backup is no longer an earlier state of it.
+
+use super::SavedBackup;
+use crate::Vm;
+use serde::{Deserialize, Serialize};
+
+/// Backups from before this many recoveries are too old to be chosen, because the VM has been saved since.
+const PERIODS_MAX: usize = 16;
+
+/// The backups whose [`SavedBackup::order`] lies strictly between these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedPeriod {
+    /// The order of the backup that was restored.
+    restored: u64,
+    /// The cluster time of the recovery.
+    recovered_ms: u64,
+}
+
+impl Vm {
+    pub fn has_abandoned(&self, backup: &SavedBackup) -> bool {
+        self.abandoned.iter().any(|period| period.restored < backup.order && backup.order < period.recovered_ms)
+    }
+
+    /// A recovery takes the backup with the highest rank. An abandoned one is better only than none.
+    pub fn rank_of(&self, backup: &SavedBackup) -> (bool, u64, u64) {
+        (!self.has_abandoned(backup), backup.order, backup.taken_ms)
+    }
+
+    /// Call it when the VM goes on from this backup.
+    pub(super) fn abandon_after(&mut self, backup: &SavedBackup, now_ms: u64) {
+        self.abandoned.retain(|period| period.recovered_ms <= backup.order);
+        self.abandoned.push(AbandonedPeriod { restored: backup.order, recovered_ms: now_ms });
+        if self.abandoned.len() > PERIODS_MAX {
+            self.abandoned.remove(0);
+        }
+        // Its recovery point must not name an abandoned backup.
+        self.backups.retain(|record| record.point.as_ref().is_none_or(|point| point.taken_ms <= backup.order));
+    }
+}
+
+impl SavedBackup {
+    pub fn describe_abandoned(&self) -> String {
+        format!("{} has writes that an earlier recovery left behind, and lacks all since that recovery", self.name)
+    }
+}
