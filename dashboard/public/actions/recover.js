@@ -26,8 +26,8 @@ export async function describeRecovery(object) {
   }));
   return [
     table(COLUMNS, rows),
-    rows.map(({ name, obstacle, warning }) =>
-      [obstacle, warning].map((text) => notice(text && `${name}: ${text}`, "warn"))),
+    rows.map(({ name, choice, obstacle, warning }) =>
+      [choice, obstacle, warning].map((text) => notice(text && `${name}: ${text}`, "warn"))),
     notice("Writes since those backups stay on the node, in volumes that can be read if it returns.", "warn"),
   ];
 }

@@ -20,6 +20,8 @@ pub struct Recovery {
     pub from_backup: bool,
     /// The attributes that the verb `recover` needs for it: `host-off`, `mixed` or `unsaved`.
     pub needs: Vec<String>,
+    /// Why it needs `mixed` or `unsaved`.
+    pub choice: Option<String>,
     /// Why it cannot be recovered whatever the attributes are, such as a lack of room.
     pub obstacle: Option<String>,
     /// The number of snapshots that a recovery takes from it.
@@ -40,7 +42,7 @@ pub struct Recovery {
     pub due: Option<String>,
     /// Why its recovery has failed, or makes no progress.
     pub error: Option<String>,
-    /// The volumes that have its old disks.
+    /// The volumes that have the disks which this recovery has replaced.
     pub kept_volumes: Vec<String>,
     /// Such as a backup that was skipped, or a plan that could not be asked.
     pub warnings: Vec<String>,

@@ -209,6 +209,9 @@ pub struct Vm {
     /// The time of the data in its newest backup on another node. Only in the VM's own file.
     #[serde(skip_serializing_if = "is_default")]
     pub recovery_point: Option<String>,
+    /// Those of `kept_volumes` that are from its last recovery. Only in the VM's own file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recovery_kept: Vec<String>,
     /// The newer backups and the plans that its recovery could not use, each with the reason.
     #[serde(skip_serializing_if = "is_default")]
     pub recovery_skipped: Vec<String>,

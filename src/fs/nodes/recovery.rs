@@ -6,7 +6,7 @@ use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
 use crate::core::views::{build, owned};
 use crate::plans::source::PlanDirectories;
-use crate::vms::recovery::{add_to_view, age, kept_volumes};
+use crate::vms::recovery::{add_to_view, age, last_kept_volumes};
 use blixard_api::view::{self, RecoveryState};
 use blixard_engine::local::plan_query::BackupsByVm;
 use blixard_engine_state::recovery::{Choices, RecoveryRequest, SavedBackup, Unsaved};
@@ -149,7 +149,7 @@ impl Survey<'_> {
             operation: vm.operations.get(OperationKind::Recover).and_then(|operation| operation.id).map(|id| id.0),
             due: shown.recovery_due,
             error: shown.recovery_error.or(owned(reason_to_wait)),
-            kept_volumes: kept_volumes(self.state, vm),
+            kept_volumes: last_kept_volumes(self.state, vm),
             warnings: shown.recovery_skipped,
         })
     }
@@ -189,11 +189,12 @@ impl Survey<'_> {
         let omissions =
             [(NEEDS_MIXED, Choices { allows_mixed: false, ..all }), (NEEDS_UNSAVED, Choices { unsaved: None, ..all })];
         for (attribute, without) in omissions {
-            if let Some(refusal) = check(without).filter(|refusal| Some(refusal) != obstacle.as_ref()) {
+            if check(without) != obstacle {
                 record.needs.push(attribute.to_owned());
-                record.warnings.push(refusal.message);
             }
         }
+        let question = check(Choices::default()).filter(|refusal| Some(refusal) != obstacle.as_ref());
+        record.choice = question.map(|refusal| refusal.message);
         record.obstacle = obstacle.map(|refusal| refusal.message);
     }
 
@@ -210,7 +211,10 @@ impl Survey<'_> {
                 }
             }
         }
-        let Some(newest) = backups.into_iter().max_by_key(|backup| backup.order) else { return };
+        let Some(newest) = backups.into_iter().max_by_key(|backup| vm.rank_of(backup)) else { return };
+        if vm.has_abandoned(newest) {
+            record.warnings.push(newest.describe_abandoned());
+        }
         record.backup = Some(newest.name.clone());
         record.plan = Some(newest.plan.clone());
         record.backup_time = Some(rfc3339(newest.taken_ms));
@@ -244,6 +248,7 @@ fn print(record: &view::Recovery) -> String {
         .optional_line("starts", is_vm.then(|| yes_no::print(record.starts)))
         .optional_line("from-backup", is_vm.then(|| yes_no::print(record.from_backup)))
         .optional_line("needs", comma_list::print_any(&record.needs))
+        .optional_line("choice", record.choice.as_ref())
         .optional_line("obstacle", record.obstacle.as_ref())
         .optional_line("lost-snapshots", Some(record.lost_snapshots).filter(|count| *count > 0))
         .optional_line("backup", record.backup.as_ref())

@@ -3,7 +3,7 @@
 use crate::core::views::{owned, strings, word_list};
 use blixard_api::view::{self, RecoveryState};
 use blixard_engine_state::recovery::{Outcome, SavedBackup};
-use blixard_engine_state::{OperationKind, State, Vm};
+use blixard_engine_state::{NamedVolume, OperationKind, State, Vm};
 use blixard_text::{duration, kv::KeyValues, time::rfc3339};
 
 /// Leaves out the kept volumes, which change without the VM.
@@ -48,8 +48,17 @@ pub(crate) fn age(backup: &SavedBackup, now_ms: u64) -> String {
     duration::print_rounded(now_ms.saturating_sub(backup.taken_ms))
 }
 
-pub(crate) fn kept_volumes(state: &State, vm: &Vm) -> Vec<String> {
+pub(super) fn kept_volumes(state: &State, vm: &Vm) -> Vec<String> {
     strings(state.kept_volumes(vm).map(|volume| &volume.name))
+}
+
+/// Those of its last recovery.
+pub(crate) fn last_kept_volumes(state: &State, vm: &Vm) -> Vec<String> {
+    let Some(Outcome::Done { at_ms, .. }) = vm.recovery.as_ref().map(|record| &record.outcome) else {
+        return Vec::new();
+    };
+    let is_last = |volume: &&NamedVolume| volume.kept.as_ref().is_some_and(|kept| kept.at_ms == *at_ms);
+    strings(state.kept_volumes(vm).filter(is_last).map(|volume| &volume.name))
 }
 
 pub(super) fn add_status_lines(text: KeyValues, view: &view::Vm) -> KeyValues {
@@ -66,5 +75,6 @@ pub(super) fn add_status_lines(text: KeyValues, view: &view::Vm) -> KeyValues {
             (!view.recovery_skipped.is_empty()).then(|| view.recovery_skipped.join("; ")),
         )
         .optional_line("recovery-error", view.recovery_error.as_ref())
+        .optional_line("recovery-kept", word_list(&view.recovery_kept))
         .optional_line("kept-volumes", word_list(&view.kept_volumes))
 }

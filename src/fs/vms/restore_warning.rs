@@ -8,12 +8,15 @@ use blixard_text::duration;
 const COSTS: &str = "with ha=restore, the loss of its node leaves the writes since the last backup behind, and the \
                      loss of the quorum kills the VM";
 
+/// `max-loss=` also has to cover a run of the plan, and the time until a dead node counts as lost.
+const MARGIN_MS: u64 = 30_000;
+
 pub(super) fn of(state: &State, vm: &Vm) -> Option<String> {
     if vm.spec.ha != HaPolicy::Restore {
         return None;
     }
     match obstacle(state, vm) {
-        Some(obstacle) => Some(format!("{COSTS}; ha=restore cannot act, because {obstacle}")),
+        Some(obstacle) => Some(format!("{COSTS}; ha=restore may be unable to act, because {obstacle}")),
         None => Some(COSTS.to_owned()),
     }
 }
@@ -50,9 +53,9 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
         return Some("its backup plans on other nodes are paused, or have no every=".to_owned());
     };
     let max_loss_ms = vm.spec.max_loss_ms?;
-    if period_ms > max_loss_ms {
+    if period_ms.saturating_add(MARGIN_MS) > max_loss_ms {
         return Some(format!(
-            "its backup is often older than max-loss={}: it is saved only every {}",
+            "its backup is often older than max-loss={}: it is saved every {}, and the loss of a node is noticed later",
             duration::print(max_loss_ms),
             duration::print(period_ms)
         ));

@@ -111,6 +111,7 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
 pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm: &Vm) {
     view.warning = warning::of(request.state, vm);
     view.kept_volumes = recovery::kept_volumes(request.state, vm);
+    view.recovery_kept = recovery::last_kept_volumes(request.state, vm);
     exposure::add_to_view(view, request, vm);
     // It may name the guest's peers.
     view.kept_awake_by = owned(vm.kept_awake_by().filter(|_| request.reader().sees_data_in(vm)));

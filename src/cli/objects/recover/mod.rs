@@ -101,6 +101,13 @@ impl Recover {
         if !self.vms.is_empty() {
             records.retain(|record| self.vms.iter().any(|vm| is_named(record, vm)));
         }
+        for record in &mut records {
+            let lacks = |need: &str, is_given: bool| !is_given && record.needs.iter().any(|own| own == need);
+            if !lacks("mixed", self.mixed) && !lacks("unsaved", self.unsaved.is_some()) {
+                // The flags have answered it.
+                record.choice = None;
+            }
+        }
         Ok(records)
     }
 

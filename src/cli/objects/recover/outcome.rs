@@ -96,8 +96,8 @@ fn describe_recovered(vm: &view::Vm) -> String {
         (Some(backup), Some(age)) => text += &format!(", from {backup}, which was {age} old"),
         _ => text += ", and needed no backup",
     }
-    if !vm.kept_volumes.is_empty() {
-        text += &format!("; kept volumes: {}", vm.kept_volumes.join(" "));
+    if !vm.recovery_kept.is_empty() {
+        text += &format!("; kept volumes: {}", vm.recovery_kept.join(" "));
     }
     text
 }

@@ -76,7 +76,8 @@ fn table(vms: &[&Recovery]) -> String {
 }
 
 fn notes(record: &Recovery) -> Vec<String> {
-    let mut notes = Vec::from_iter(record.obstacle.iter().chain(&record.warnings).map(|note| with_flags(note)));
+    let texts = record.choice.iter().chain(&record.obstacle).chain(&record.warnings);
+    let mut notes = Vec::from_iter(texts.map(|note| with_flags(note)));
     match record.lost_snapshots {
         0 => {}
         1 => notes.push("it loses its snapshot, because backups have none".to_owned()),
