@@ -32,6 +32,8 @@ pub struct Backup {
     pub disks: BTreeMap<DiskName, u64>,
     /// The disk that has a damaged chunk.
     pub damaged: Option<DiskName>,
+    /// The orders of the backups that are earlier states of its data, and its own.
+    lineage: Vec<u64>,
 }
 
 #[derive(Default)]
@@ -39,6 +41,8 @@ pub struct Backups {
     /// Oldest first.
     all: Vec<Backup>,
     last_order: u64,
+    /// The orders of the backups that are earlier states of each VM's present data.
+    histories: BTreeMap<VmId, Vec<u64>>,
     /// When each host's directory is or was mounted again.
     pub unmounted_until: BTreeMap<usize, u64>,
     /// How many steps the readers of each VM's backups have taken.
@@ -58,7 +62,24 @@ impl Backups {
         self.unmounted_until.get(&host).is_some_and(|until_ms| *until_ms > since_ms)
     }
 
-    fn add(&mut self, backup: Backup) {
+    /// False if a recovery has gone on from an older backup since.
+    pub fn is_of_own_history(&self, backup: &Backup) -> bool {
+        self.histories.get(&backup.vm.id).is_some_and(|history| history.contains(&backup.saved.order))
+    }
+
+    /// A recovery must take the available backup with the highest rank.
+    pub fn rank(&self, backup: &Backup) -> (bool, u64) {
+        (self.is_of_own_history(backup), backup.saved.order)
+    }
+
+    pub fn record_restore(&mut self, backup: &Backup) {
+        self.histories.insert(backup.vm.id, backup.lineage.clone());
+    }
+
+    fn add(&mut self, mut backup: Backup) {
+        let history = self.histories.entry(backup.vm.id).or_default();
+        history.push(backup.saved.order);
+        backup.lineage = history.clone();
         let is_sibling = |other: &Backup| other.vm == backup.vm && other.saved.plan == backup.saved.plan;
         if self.all.iter().filter(|other| is_sibling(other)).count() == KEPT_MAX
             && let Some(oldest) = self.all.iter().position(is_sibling)
@@ -143,8 +164,8 @@ fn take(world: &World, state: &State, vm: &Vm, plan: &str, host: usize) -> Optio
     let names = Vec::from_iter(disks.keys().cloned());
     let unlucky = world.random().pick(&names)?.clone();
     let is_damaged = world.random().percent(world.config.recovery?.damaged_percent);
-    world.backups().last_order += 1;
-    let order = world.backups().last_order;
+    let order = state.now().millis().max(world.backups().last_order + 1);
+    world.backups().last_order = order;
     let saved = SavedBackup {
         plan: plan.to_owned(),
         name: format!("{}@{order}", vm.id),
@@ -152,5 +173,6 @@ fn take(world: &World, state: &State, vm: &Vm, plan: &str, host: usize) -> Optio
         order,
         volumes: names.into_iter().flatten().collect(),
     };
-    Some(Backup { saved, vm: vm.identity(), host, disks, damaged: is_damaged.then_some(unlucky) })
+    let damaged = is_damaged.then_some(unlucky);
+    Some(Backup { saved, vm: vm.identity(), host, disks, damaged, lineage: Vec::new() })
 }

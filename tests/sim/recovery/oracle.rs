@@ -182,7 +182,7 @@ impl RecoveryOracle {
         }
     }
 
-    /// The newest backup that the target could read to its end throughout the recovery.
+    /// The newest backup that the target could read to its end throughout the recovery; of its own history if possible.
     fn newest_intact(&self, step: Step<'_>, vm: &Vm, from: NodeId) -> Option<Backup> {
         let pending = self.pending.get(&vm.id)?;
         let needed = lost_names(step.before, vm, from);
@@ -191,7 +191,8 @@ impl RecoveryOracle {
             pending.plan_hosts.contains(&backup.host) && !backups.was_unmounted_since(backup.host, pending.began_ms)
         };
         let is_intact = |backup: &&Backup| backup.damaged.as_ref().is_none_or(|name| !needed.contains(name));
-        backups.of(vm.identity()).filter(is_available).filter(is_intact).last().cloned()
+        let usable = backups.of(vm.identity()).filter(is_available).filter(is_intact);
+        usable.max_by_key(|backup| backups.rank(backup)).cloned()
     }
 
     fn is_too_old(&self, vm: &Vm, recovery: &Recovery, backup: &SavedBackup) -> bool {
@@ -267,8 +268,13 @@ impl RecoveryOracle {
         if backup.vm != vm.identity() {
             self.violations.push(format!("vm {} gets {name}, which is another VM's", vm.id));
         }
-        if let Some(newest) = self.newest_intact(step, vm, recovery.from)
-            && newest.saved.order > backup.saved.order
+        let newest = self.newest_intact(step, vm, recovery.from);
+        let mut backups = step.world.backups();
+        if recovery.is_automatic && !backups.is_of_own_history(backup) {
+            self.violations.push(format!("ha=restore gives vm {} {name}, of a history that it has abandoned", vm.id));
+        }
+        if let Some(newest) = newest
+            && backups.rank(&newest) > backups.rank(backup)
         {
             self.violations.push(format!("vm {} gets {name}, although {} is intact", vm.id, newest.saved.name));
         }
@@ -276,9 +282,10 @@ impl RecoveryOracle {
             self.violations.push(format!("vm {} gets {name}, which is older than its max-loss=", vm.id));
         }
         let is_newer_and_damaged = |other: &Backup| other.saved.order > backup.saved.order && other.damaged.is_some();
-        self.counts.past_damage += u64::from(step.world.backups().of(backup.vm).any(is_newer_and_damaged));
+        self.counts.past_damage += u64::from(backups.of(backup.vm).any(is_newer_and_damaged));
         self.counts.automatic += u64::from(recovery.is_automatic);
         self.counts.restored += 1;
+        backups.record_restore(backup);
     }
 
     /// Checks what has taken the place of a lost disk, and that the old one is kept.
