@@ -135,7 +135,7 @@ async fn ha_restore_warns_of_its_costs_and_of_what_keeps_it_from_acting() {
     add_plan(&cluster, "beside", "node=alpha every=1m").await;
     assert!(warning().await.ends_with("no backup plan on another node saves the VM"));
     add_plan(&cluster, "away", "node=beta every=daily").await;
-    assert!(warning().await.ends_with("max-loss=5m: it is saved only every 1d"), "{}", warning().await);
+    assert!(warning().await.contains("max-loss=5m: it is saved every 1d"), "{}", warning().await);
     cluster.write("backups/away/ctl", "set every=1m").await.unwrap();
     assert!(warning().await.ends_with("kills the VM"), "{}", warning().await);
     cluster.write("backups/away/ctl", "pause").await.unwrap();

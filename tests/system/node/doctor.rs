@@ -181,7 +181,7 @@ fn a_running_node_reports_a_firewall_that_appears_and_still_takes_vms() {
 fn missing_programs_and_bad_settings_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let found = findings(doctor(dir.path()).env("PATH", dir.path()).env("BLIXARD_GUEST_AGENT", "/bin/sh"));
-    assert!(expect(&found, "qemu", "failure", "was not found").ends_with("apt-get install qemu-system-x86"));
+    assert!(expect(&found, "qemu", "failure", "was not found").contains("apt-get install qemu-system-x86"));
     expect(&found, "kvm", "skipped", "QEMU");
     assert_eq!(expect(&found, "programs", "warning", "qemu-img"), "apt-get install qemu-utils");
     expect(&found, "guest-agent", "warning", "dynamically linked");

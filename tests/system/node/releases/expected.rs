@@ -11,8 +11,8 @@ use std::process::Command;
 
 /// Keys that change with time, without anything being written.
 const VOLATILE_KEYS: [&str; 1] = ["quarantined"];
-/// Keys that a restore changes: the old nodes are gone, and jobs that had not ended are cancelled.
-const RESTORED_VM_KEYS: [&str; 5] = ["node", "why", "error", "version", "changed"];
+/// Keys that a restore changes: the old nodes are gone with their disks, and jobs that had not ended are cancelled.
+const RESTORED_VM_KEYS: [&str; 7] = ["node", "why", "error", "version", "changed", "would-lose", "would_lose"];
 const RESTORED_JOB_KEYS: [&str; 6] = ["node", "version", "changed", "kept-until", "kept_until", "waiting"];
 const RESTORED_JOB_TABLE_KEYS: [&str; 3] = ["node", "state", "waiting"];
 const RESTORED_USER_KEYS: [&str; 1] = ["queued-jobs"];
