@@ -528,6 +528,11 @@ mod soak {
         }
 
         #[test]
+        fn a_second_recovery_stays_with_the_history_of_the_first() {
+            run(local, 3, "recover-twice");
+        }
+
+        #[test]
         fn a_host_that_was_only_cut_off_ends_its_recovered_guest() {
             run(local, 3, "recover-cut-off");
         }
