@@ -10,6 +10,7 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::kind_doc::{self, KindDoc};
+use blixard_engine_state::Guest;
 use blixard_fs_tree::{Completion, Handle, OpenMode, QidPath, Tree};
 use blixard_text::{Attr, Refusal, attrs, unknown};
 use bytes::Bytes;
@@ -52,7 +53,12 @@ impl Handle for SelectHandle {
 
 impl SelectHandle {
     async fn select(&self, request: &[u8]) -> Result<String, Refusal> {
-        let (kind, mut filter) = parse(kind_doc::all(self.open.server.layout()), request)?;
+        let mut kinds = kind_doc::all(self.open.server.layout());
+        if Guest::named(&self.open.caller.user).is_some() {
+            // A guest's tree has no other `json` file of a kind.
+            kinds.retain(|kind| kind.directory == "vms");
+        }
+        let (kind, mut filter) = parse(kinds, request)?;
         let json = self.open_json(&kind)?;
         let mut selected = String::new();
         let mut unparsed: Vec<u8> = Vec::new();

@@ -36,6 +36,13 @@ impl Inside {
         String::from_utf8(read_all(&*file.handle).await.unwrap()).unwrap()
     }
 
+    async fn select(&self, line: &str) -> Result<String, Refusal> {
+        let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+        let file = self.0.open(&self.1, self.find("select")?, mode)?;
+        write(&*file.handle, line).await?;
+        Ok(String::from_utf8(read_all(&*file.handle).await?).unwrap())
+    }
+
     async fn write(&self, path: &str, text: &str) -> Result<usize, Refusal> {
         let file = self.0.open(&self.1, self.find(path)?, OpenMode { write: true, ..OpenMode::default() })?;
         write(&*file.handle, text).await
@@ -58,13 +65,15 @@ async fn a_guest_sees_only_itself_and_its_children() {
     let (cluster, agent) = family().await;
     cluster.write("jobs/new", "cmd=true").await.unwrap();
     agent.write("jobs/new", "cmd=true image=tiny").await.unwrap();
-    assert_eq!(agent.list("self/.."), "version events err sync me vms jobs self");
+    assert_eq!(agent.list("self/.."), "version events err sync me select vms jobs self");
     assert_eq!(agent.list("vms"), "new list json events 1 3 agent agent-3");
     assert_eq!(agent.list("jobs"), "new events 2");
     assert!(cluster.read("vms/list").await.contains("other"));
     for path in ["vms/list", "vms/json", "me"] {
         assert!(!agent.read(path).await.contains("other"), "{path}");
     }
+    assert_eq!(agent.select("vms image=tiny").await.unwrap(), "1\n3\n");
+    assert_eq!(agent.select("jobs").await.unwrap_err().code, Code::Invalid);
     assert!(agent.read("self/status").await.contains("\nchildren vms/3 jobs/2\n"));
     let spec = agent.read("vms/3/spec").await;
     assert!(spec.contains("iops=50 egress=10.0.0.0/8") && !spec.contains("tags"), "{spec}");
