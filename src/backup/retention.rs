@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_engine_state::backup::PlanSpec;
-use blixard_engine_state::job::cron::canonical_zone;
 use blixard_text::Refusal;
+use blixard_text::time::canonical_zone;
 use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};

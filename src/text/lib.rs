@@ -2,6 +2,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod attribute_doc;
 pub mod attrs;
 pub mod chunk_request;
 pub mod columns;
@@ -30,6 +31,7 @@ pub mod userdata;
 pub mod why;
 pub mod yes_no;
 
+pub use attribute_doc::AttributeDoc;
 pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
 pub use escape::{escaped, is_unprintable, one_line};

@@ -1,6 +1,6 @@
 //! Times: RFC 3339, UTC, milliseconds.
 
-use super::{Refusal, attrs::shown, duration};
+use super::{Refusal, attrs::shown, duration, nearest};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;
@@ -13,6 +13,20 @@ pub fn rfc3339(millis: u64) -> String {
     let millis = i64::try_from(millis).unwrap_or(i64::MAX);
     let time = Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX);
     format!("{time:.3}")
+}
+
+/// Returns the zone's name as the database spells it.
+pub fn canonical_zone(name: &str) -> Result<String, Refusal> {
+    let zones = TimeZoneDatabase::bundled();
+    // Accept only listed names: no paths, and no aliases that depend on the host.
+    if let Some(known) = zones.available().find(|known| known.as_str().eq_ignore_ascii_case(name)) {
+        return Ok(known.as_str().to_owned());
+    }
+    let known: Vec<String> = zones.available().map(|known| known.as_str().to_owned()).collect();
+    let known: Vec<&str> = known.iter().map(String::as_str).collect();
+    let hint = nearest(name, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
+    let name = shown(name);
+    Err(Refusal::invalid(format!("invalid time zone '{name}': {hint}use a name such as Europe/Berlin or UTC")))
 }
 
 /// Parses an RFC 3339 time, a time with a zone such as `2027-01-01 02:30 Europe/Berlin`, or a duration from now such as

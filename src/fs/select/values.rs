@@ -3,12 +3,12 @@
 use crate::users::vm_names;
 use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::backup::PlanSpec;
-use blixard_engine_state::job::cron::canonical_zone;
 use blixard_engine_state::network::parse_network;
 use blixard_engine_state::storage::CephSpec;
 use blixard_engine_state::tofu::WorkspaceSpec;
 use blixard_engine_state::{JobSpec, VmSpec};
 use blixard_text::host::HostPattern;
+use blixard_text::time::canonical_zone;
 use blixard_text::{Refusal, percent, time};
 use serde_json::Value;
 

@@ -18,8 +18,8 @@ pub mod syntax;
 #[cfg(test)]
 pub(crate) mod testing;
 
+pub use blixard_text::AttributeDoc;
 pub(crate) use declare::{settable, spec_and_changes, spec_struct};
-pub use docs::AttributeDoc;
 pub(crate) use field::{Binding, Field, Resolved, bind};
 pub(crate) use heir::Heir;
 pub(crate) use optional::{Given, Optional, OrEmpty};

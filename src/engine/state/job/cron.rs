@@ -17,8 +17,9 @@
 //! release therefore agree, but two releases may not, because zone rules change. So the submitter computes due times
 //! and puts them in the entry, and `apply` trusts them as it trusts the timestamp. It never calls [`Cron::next_after`].
 
+use blixard_text::Refusal;
 use blixard_text::attrs::shown;
-use blixard_text::{Refusal, nearest};
+use blixard_text::time::canonical_zone;
 use croner::errors::CronError;
 use croner::parser::{CronParser, Seconds, Year};
 use croner::{CivilDate, CivilDateTime, CivilTime, CronDateTime, Resolution, Weekday};
@@ -177,20 +178,6 @@ fn field_error(fields: &[&str]) -> Option<String> {
         Some(format!("the {name} '{}' must be {allowed}", shown(field)))
     };
     fields.iter().enumerate().find_map(describe_error)
-}
-
-/// Returns the zone's name as the database spells it.
-pub fn canonical_zone(name: &str) -> Result<String, Refusal> {
-    let zones = TimeZoneDatabase::bundled();
-    // Accept only listed names: no paths, and no aliases that depend on the host.
-    if let Some(known) = zones.available().find(|known| known.as_str().eq_ignore_ascii_case(name)) {
-        return Ok(known.as_str().to_owned());
-    }
-    let known: Vec<String> = zones.available().map(|known| known.as_str().to_owned()).collect();
-    let known: Vec<&str> = known.iter().map(String::as_str).collect();
-    let hint = nearest(name, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
-    let name = shown(name);
-    Err(Refusal::invalid(format!("invalid time zone '{name}': {hint}use a name such as Europe/Berlin or UTC")))
 }
 
 /// The next occurrence for fixed hours: finds the wall-clock time, then converts it to an instant.
