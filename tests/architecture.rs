@@ -44,7 +44,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster::restore",
             "engine::local::backup_job",
             "engine::state::backup",
-            "engine::state::job::cron",
             "engine::state::rules",
             "ninep",
             "userdata",
@@ -139,14 +138,15 @@ const NONDETERMINISTIC: &[&str] = &[
 /// The one import cycle that is allowed: the server hands itself to the files of its tables.
 const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core::verbs"];
 
-/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap,
-/// freeze a file system and reseed the kernel.
+/// The modules with unsafe code: fork(2), which no library can make safe, sigaction(2), and the ioctls that create a
+/// tap, freeze a file system and reseed the kernel.
 const UNSAFE: &[&str] = &[
     "engine::adapters::process::sandbox::fork",
     "engine::adapters::process::sandbox::loop_device",
     "engine::host::net::tap",
     "guest::agent::file_system",
     "guest::agent::random",
+    "util::signals",
 ];
 
 /// The modules that may spawn tasks and threads directly. Both count what they spawn.

@@ -1,6 +1,6 @@
 //! The reply of a `call` file: `key value` lines, of which the last is the outcome.
 
-use crate::errno::{self, Code};
+use blixard_text::Code;
 use blixard_text::one_line;
 use std::fmt;
 
@@ -59,7 +59,7 @@ impl Line {
             "done" => Some(Line::Outcome(Outcome::Done)),
             "failed" => {
                 let (name, message) = value.split_once(' ').unwrap_or((value, ""));
-                let code = errno::from_name(name).unwrap_or(Code::Fault);
+                let code = Code::from_errno_name(name).unwrap_or(Code::Fault);
                 Some(Line::Outcome(Outcome::Failed { code, message: message.to_owned() }))
             }
             "unknown" => Some(Line::Outcome(Outcome::Unknown { message: value.to_owned() })),
@@ -86,7 +86,7 @@ impl fmt::Display for Line {
             Line::Warning(message) => write!(f, "warning {}", one_line(message)),
             Line::Outcome(Outcome::Done) => f.write_str("done"),
             Line::Outcome(Outcome::Failed { code, message }) => {
-                write!(f, "failed {} {}", errno::name(*code), one_line(message))
+                write!(f, "failed {} {}", code.errno_name(), one_line(message))
             }
             Line::Outcome(Outcome::Unknown { message }) => write!(f, "unknown {}", one_line(message)),
         }

@@ -3,7 +3,6 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod call;
-pub mod errno;
 pub mod lines;
 pub mod report;
 pub mod view;

@@ -1,7 +1,6 @@
 //! The library's errors.
 
 use crate::{Code, view};
-use blixard_api::errno;
 use blixard_ninep::client::ClientError;
 use blixard_text::attrs::shown;
 use blixard_text::one_line;
@@ -24,7 +23,7 @@ pub enum Error {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The node refused the request, and nothing was changed.
-    #[error("{path}: {}", .message.as_deref().unwrap_or(errno::name(*.code)))]
+    #[error("{path}: {}", .message.as_deref().unwrap_or(.code.errno_name()))]
     #[non_exhaustive]
     Refused {
         /// The file in the tree.
@@ -95,7 +94,7 @@ impl Error {
             ClientError::TooLong(message) => return Error::refused(path, Code::TooLong, Some(message)),
             other => return Error::Connection { path: path.to_owned(), source: Box::new(other) },
         };
-        Error::refused(path, errno::from_number(number).unwrap_or(Code::Fault), message)
+        Error::refused(path, Code::from_errno(number).unwrap_or(Code::Fault), message)
     }
 
     pub(crate) fn refused(path: &str, code: Code, message: Option<String>) -> Error {

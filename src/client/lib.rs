@@ -30,8 +30,8 @@ mod older;
 mod vm;
 mod watch;
 
-pub use blixard_api::errno::Code;
 pub use blixard_api::view;
+pub use blixard_text::Code;
 pub use call::Call;
 pub use cluster::Cluster;
 pub use error::Error;

@@ -65,9 +65,7 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool
 }
 
 pub(crate) fn random_hex<const BYTES: usize>() -> io::Result<String> {
-    let mut bytes = [0_u8; BYTES];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
-    Ok(hex(bytes))
+    blixard_util::random::bytes::<BYTES>().map(hex)
 }
 
 /// Performs the guest's side of the handshake. Resolves when a host has sent its hello.

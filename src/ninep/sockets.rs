@@ -11,6 +11,7 @@ use tokio::time::timeout;
 const KEEPALIVE: (Duration, u32, Duration) = (Duration::from_secs(30), 3, Duration::from_secs(10));
 
 /// TCP_USER_TIMEOUT. Keepalive probes are not sent while data is unacknowledged, so this bounds that case.
+#[cfg(target_os = "linux")]
 const USER_TIMEOUT_MS: u32 = 60_000;
 
 /// The connect timeout for each address of a host but the last. A link that is down drops packets silently.
@@ -45,6 +46,7 @@ pub fn configure(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, idle)?;
     sockopt::set_tcp_keepcnt(stream, probes)?;
     sockopt::set_tcp_keepintvl(stream, interval)?;
+    #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, USER_TIMEOUT_MS)?;
     Ok(())
 }

@@ -83,33 +83,51 @@ impl Code {
         Code::ALL.into_iter().find(|code| code.errno() == errno)
     }
 
+    /// The code whose errno has this name, if there is one.
+    pub fn from_errno_name(name: &str) -> Option<Code> {
+        Code::ALL.into_iter().find(|code| code.errno_name() == name)
+    }
+
     /// The Linux errno (positive), as 9P2000.L and FUSE carry it.
     pub fn errno(self) -> i32 {
-        use rustix::io::Errno;
-        let errno = match self {
-            Code::Invalid => Errno::INVAL,
-            Code::NotFound => Errno::NOENT,
-            Code::Exists => Errno::EXIST,
-            Code::Denied => Errno::ACCESS,
-            Code::Busy => Errno::BUSY,
-            Code::NoSpace => Errno::NOSPC,
-            Code::Stale => Errno::STALE,
-            Code::Again => Errno::AGAIN,
-            Code::TimedOut => Errno::TIMEDOUT,
-            Code::Interrupted => Errno::INTR,
-            Code::HostDown => Errno::HOSTDOWN,
-            Code::TooLong => Errno::MSGSIZE,
-            Code::IsDirectory => Errno::ISDIR,
-            Code::NotDirectory => Errno::NOTDIR,
-            Code::NotPermitted => Errno::PERM,
-            Code::NotEmpty => Errno::NOTEMPTY,
-            Code::NameTooLong => Errno::NAMETOOLONG,
-            Code::BadFile => Errno::BADF,
-            Code::Fault => Errno::IO,
-            Code::Unsupported => Errno::OPNOTSUPP,
-            Code::OverQuota => Errno::DQUOT,
-        };
-        errno.raw_os_error()
+        self.linux_errno().0
+    }
+
+    /// Such as `EBUSY`.
+    pub fn errno_name(self) -> &'static str {
+        self.linux_errno().1
+    }
+
+    /// What strerror(3) says of its errno on Linux.
+    pub fn errno_text(self) -> &'static str {
+        self.linux_errno().2
+    }
+
+    /// Written out, because a client's own system may number its errnos differently.
+    fn linux_errno(self) -> (i32, &'static str, &'static str) {
+        match self {
+            Code::Invalid => (22, "EINVAL", "Invalid argument"),
+            Code::NotFound => (2, "ENOENT", "No such file or directory"),
+            Code::Exists => (17, "EEXIST", "File exists"),
+            Code::Denied => (13, "EACCES", "Permission denied"),
+            Code::Busy => (16, "EBUSY", "Device or resource busy"),
+            Code::NoSpace => (28, "ENOSPC", "No space left on device"),
+            Code::Stale => (116, "ESTALE", "Stale file handle"),
+            Code::Again => (11, "EAGAIN", "Resource temporarily unavailable"),
+            Code::TimedOut => (110, "ETIMEDOUT", "Connection timed out"),
+            Code::Interrupted => (4, "EINTR", "Interrupted system call"),
+            Code::HostDown => (112, "EHOSTDOWN", "Host is down"),
+            Code::TooLong => (90, "EMSGSIZE", "Message too long"),
+            Code::IsDirectory => (21, "EISDIR", "Is a directory"),
+            Code::NotDirectory => (20, "ENOTDIR", "Not a directory"),
+            Code::NotPermitted => (1, "EPERM", "Operation not permitted"),
+            Code::NotEmpty => (39, "ENOTEMPTY", "Directory not empty"),
+            Code::NameTooLong => (36, "ENAMETOOLONG", "File name too long"),
+            Code::BadFile => (9, "EBADF", "Bad file descriptor"),
+            Code::Fault => (5, "EIO", "Input/output error"),
+            Code::Unsupported => (95, "EOPNOTSUPP", "Operation not supported"),
+            Code::OverQuota => (122, "EDQUOT", "Disk quota exceeded"),
+        }
     }
 
     /// The keyword that every message with this code must contain, or empty if there is none. The `blixard`
@@ -176,4 +194,18 @@ shorthand! {
     timed_out => TimedOut,
     fault => Fault,
     not_permitted => NotPermitted,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_errno_is_linuxs() {
+        for code in Code::ALL {
+            let of_host = std::io::Error::from_raw_os_error(code.errno()).to_string();
+            assert_eq!(of_host, format!("{} (os error {})", code.errno_text(), code.errno()));
+            assert_eq!([Code::from_errno(code.errno()), Code::from_errno_name(code.errno_name())], [Some(code); 2]);
+        }
+    }
 }

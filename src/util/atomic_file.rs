@@ -4,7 +4,6 @@ use super::disk_reserve;
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::num::NonZeroU64;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -33,10 +32,12 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 
 /// Starts writeback of a range of the file without waiting for it. Otherwise dirty pages accumulate, and the final
 /// fsync stalls all other users of the disk. This is only a hint, which a file system may ignore.
+#[cfg(target_os = "linux")]
 pub fn start_writeback(file: &File, offset: u64, bytes: u64) {
+    let bytes = std::num::NonZeroU64::new(bytes);
     // As a side effect of DONTNEED, Linux starts writing the dirty pages (posix_fadvise(2)). sync_file_range(2) does
     // the same but has no safe wrapper.
-    let _best_effort = rustix::fs::fadvise(file, offset, NonZeroU64::new(bytes), rustix::fs::Advice::DontNeed);
+    let _best_effort = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ pub mod mountinfo;
 pub mod msgpack;
 pub mod mutants;
 pub mod no_size_hints;
+pub mod random;
 pub mod signals;
 pub mod supervisor;
 pub mod task;

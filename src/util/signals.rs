@@ -18,9 +18,13 @@ impl ShutdownSignals {
 
     /// Like [`ShutdownSignals::listen`], for other signals.
     pub fn listen_to(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<ShutdownSignals> {
-        let ignored = ignored_signals()?;
-        let handled = kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
-        handled.map(|kind| Ok((kind, signal(kind)?))).collect::<io::Result<_>>().map(ShutdownSignals)
+        let mut handled = Vec::new();
+        for kind in kinds {
+            if !is_ignored(kind)? {
+                handled.push((kind, signal(kind)?));
+            }
+        }
+        Ok(ShutdownSignals(handled))
     }
 
     /// Resolves when one of the signals arrives.
@@ -39,9 +43,15 @@ impl ShutdownSignals {
     }
 }
 
-/// The mask of ignored signals. The lowest bit is signal 1 (proc_pid_status(5)).
-fn ignored_signals() -> io::Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    mask.ok_or_else(|| io::Error::other("/proc/self/status does not list the ignored signals"))
+#[allow(unsafe_code)]
+fn is_ignored(kind: SignalKind) -> io::Result<bool> {
+    // SAFETY: zeroes are a valid `struct sigaction`. Without a new action, the call only writes to that one.
+    let (result, current) = unsafe {
+        let mut current: libc::sigaction = std::mem::zeroed();
+        (libc::sigaction(kind.as_raw_value(), std::ptr::null(), &raw mut current), current)
+    };
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(current.sa_sigaction == libc::SIG_IGN)
 }

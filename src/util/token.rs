@@ -11,10 +11,8 @@ const SECRET_BYTES: usize = 32;
 
 /// A new token for the user with this id, and its SHA-256.
 pub fn generate(user_id: u64) -> Result<(String, [u8; 32]), Refusal> {
-    let mut secret = [0; SECRET_BYTES];
-    // Requests of up to 256 bytes never return short.
-    rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())
-        .map_err(|errno| Refusal::fault(format!("cannot generate a token: {errno}")))?;
+    let secret = crate::random::bytes::<SECRET_BYTES>()
+        .map_err(|error| Refusal::fault(format!("cannot generate a token: {error}")))?;
     let token = format!("{PREFIX}{user_id}_{}", hex(secret));
     let sha256 = Sha256::digest(&token).into();
     Ok((token, sha256))

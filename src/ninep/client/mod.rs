@@ -103,10 +103,12 @@ impl ClientError {
     }
 }
 
-/// The strerror(3) text of `errno`.
+/// The wire's errnos are Linux's, so this host's strerror(3) may not know them.
 fn errno_text(errno: i32) -> String {
-    let text = io::Error::from_raw_os_error(errno).to_string();
-    text.split_once(" (os error").map_or(text.as_str(), |(text, _)| text).to_owned()
+    match Code::from_errno(errno) {
+        Some(code) => code.errno_text().to_owned(),
+        None => format!("Linux errno {errno}"),
+    }
 }
 
 /// Connection options.

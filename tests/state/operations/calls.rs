@@ -32,7 +32,7 @@ fn answer(cluster: &Cluster, id: CallId) -> &'static str {
         None => "pending",
         Some(Ok(())) => "done",
         Some(Err(refusal)) if refusal.code == Code::TimedOut => "unknown",
-        Some(Err(refusal)) => blixard::api::errno::name(refusal.code),
+        Some(Err(refusal)) => refusal.code.errno_name(),
     }
 }
 
