@@ -1,17 +1,20 @@
 //! Runs openraft's storage conformance suite against our store.
 //!
 //! The tests in which the state machine builds a snapshot are omitted, because the engine does that here. So is one
-//! that leaves a gap in the log, which our store rejects.
+//! that leaves a gap in the log, which our store rejects. The last test checks openraft itself.
 
 use super::host_disk::host_path;
+use super::network::{RaftClientFactory, RaftRpcHandler};
 use super::state_machine::{RaftSequencer, SequencerShared};
 use super::store::RaftStore;
-use super::types::RaftTypes;
-use super::{segments, snapshots};
+use super::types::{RaftTypes, RecordBatch};
+use super::{HEARTBEAT, config, segments, snapshots};
 use crate::committed;
-use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{Config, Raft, StorageError};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
 
 struct Builder;
@@ -57,4 +60,34 @@ pass! {
     entries_stream try_get_log_entry log_reader_reads_new_entries initial_logs get_log_state get_log_id last_id_in_log
     purge_logs_upto_0 purge_logs_upto_5 purge_logs_upto_20 delete_logs_after_11 delete_logs_after_5
     delete_logs_after_0 delete_logs_after_none append_to_log apply_single apply_multiple
+}
+
+/// openraft's core sends commands to the state machine's task, which sends notifications back. Its alphas of 0.10
+/// deadlocked when both queues were full. Queues of one entry are full all the time.
+#[tokio::test(flavor = "multi_thread")]
+async fn full_queues_do_not_deadlock_the_core() {
+    let (_dir, store, machine) = Builder.build().await.unwrap();
+    let network = RaftClientFactory {
+        secret: Default::default(),
+        snapshot_dir: machine.snapshot_dir.clone(),
+        transport: None,
+        rpc_handler: RaftRpcHandler::default(),
+    };
+    let small = Config { state_machine_channel_size: Some(1), notification_channel_size: Some(1), ..config(HEARTBEAT) };
+    let raft = Raft::new(1, Arc::new(small), network, store.clone(), machine).await.unwrap();
+    let writer = || async {
+        for _ in 0..20 {
+            raft.client_write(RecordBatch::join(&[vec![7].into()]).unwrap()).await.unwrap();
+            // The other commands for the state machine share its queue.
+            raft.get_snapshot().await.unwrap();
+        }
+    };
+    let writing = async {
+        raft.initialize(BTreeSet::from([1])).await.unwrap();
+        raft.wait(None).current_leader(1, "the only member leads").await.unwrap();
+        futures::future::join_all((0..32).map(|_| writer())).await;
+    };
+    tokio::time::timeout(Duration::from_secs(60), writing).await.expect("openraft has deadlocked");
+    raft.shutdown().await.unwrap();
+    store.close().await;
 }

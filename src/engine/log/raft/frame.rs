@@ -107,16 +107,20 @@ fn has_hole(bytes: &[u8], offset: usize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::RecordBatch;
+    use super::super::snapshots::SnapshotMetadata;
+    use super::super::types::{RaftTypes, RecordBatch, StoredMembership};
     use super::*;
     use openraft::entry::{RaftEntry, RaftPayload};
+    use openraft::type_config::alias::LeaderIdOf;
     use openraft::vote::RaftLeaderId;
+    use openraft::{EntryPayload, Membership};
+    use serde::de::DeserializeOwned;
+    use std::fmt::Debug;
 
     fn frames() -> Vec<u8> {
-        let leader =
-            openraft::type_config::alias::LeaderIdOf::<super::super::types::RaftTypes>::new(3, 1).to_committed();
+        let leader = LeaderIdOf::<RaftTypes>::new(3, 1).to_committed();
         let records = RecordBatch::join(&[vec![7; 700].into(), vec![8; 900].into()]).unwrap();
-        let entry = Entry::new(LogId::new(leader, 9), openraft::EntryPayload::normal(records));
+        let entry = Entry::new(LogId::new(leader, 9), EntryPayload::normal(records));
         let mut bytes = Vec::new();
         encode(&mut bytes, &SegmentFrame::Head { vote: None, last: None }).unwrap();
         encode(&mut bytes, &SegmentFrame::Entry(entry)).unwrap();
@@ -135,6 +139,36 @@ mod tests {
             frames += 1;
         }
         (frames, None)
+    }
+
+    /// Frames and the metadata of snapshots contain openraft's types, so a new version of it could change them.
+    #[test]
+    fn stored_types_have_the_released_bytes() {
+        fn assert_pinned<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: T, expected: &str) {
+            let bytes = postcard::to_stdvec(&value).unwrap();
+            assert_eq!(blixard_text::hex(&bytes), expected.replace(' ', ""));
+            assert_eq!(postcard::from_bytes::<T>(&bytes).unwrap(), value);
+        }
+        let id = |index| LogId::new(LeaderIdOf::<RaftTypes>::new(4, 3).to_committed(), index);
+        let entry = |payload| SegmentFrame::Entry(Entry::new(id(8), payload));
+        let records = RecordBatch::join(&[b"ab".to_vec().into()]).unwrap();
+        let joint = Membership::new_with_defaults(vec![[1, 2].into(), [2, 3].into()], [9]);
+        let head = SegmentFrame::Head { vote: Some(Vote::new_committed(300, 2)), last: Some(id(7)) };
+        assert_pinned(head, "00 01ac020201 01040307");
+        assert_pinned(SegmentFrame::Vote(Vote::new(5, 1)), "01 050100");
+        assert_pinned(entry(EntryPayload::Blank), "02 040308 00");
+        assert_pinned(entry(EntryPayload::Normal(records)), "02 040308 01 06020000006162");
+        assert_pinned(entry(EntryPayload::Membership(joint.clone())), "02 040308 02 02020102020203 0401020309");
+        assert_pinned(SegmentFrame::Truncated(Some(id(7))), "03 01040307");
+        assert_pinned(SegmentFrame::Purged(id(7)), "04 040307");
+
+        let members = StoredMembership::new(Some(id(6)), joint);
+        let metadata = SnapshotMetadata { last: Some(id(7)), records: 10, members, seq: 11, size: 12 };
+        assert_pinned(metadata.clone(), "01040307 0a 01040306 02020102020203 0401020309 0b 0c");
+        assert_pinned(
+            SnapshotMetadata { members: StoredMembership::default(), ..metadata },
+            "01040307 0a 000000 0b 0c",
+        );
     }
 
     #[test]

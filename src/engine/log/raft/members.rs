@@ -95,7 +95,7 @@ pub(super) fn membership(metrics: &RaftMetrics<RaftTypes>) -> Option<RaftMembers
         return None;
     }
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-    let learners: BTreeSet<u64> = metrics.membership_config.membership().learner_ids().collect();
+    let learners: BTreeSet<u64> = metrics.membership_config.membership().non_write_voter_ids().collect();
     let last = metrics.last_log_index.unwrap_or(0);
     let replicated: BTreeMap<u64, u64> = metrics
         .replication

@@ -416,10 +416,6 @@ impl RaftLog {
     }
 }
 
-/// openraft's core reads no notifications while it waits for room in the state machine's queue, so the two deadlock if
-/// both queues are full. This one has room for hours of commits; it allocates only for what it holds.
-const APPLY_QUEUE_MAX: u64 = 1 << 26;
-
 fn config(heartbeat: Duration) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -434,11 +430,10 @@ fn config(heartbeat: Duration) -> Config {
         // The engine decides when to take a snapshot and purge the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        state_machine_channel_size: Some(APPLY_QUEUE_MAX),
         enable_pre_vote: Some(true),
         // After a restart, this node learns the commit point again from the current leader.
         enable_leader_restore: Some(false),
-        backoff: "100ms 200ms ..1s".to_owned(),
+        backoff: Some("100ms 200ms ..1s".to_owned()),
         ..Config::default()
     }
 }

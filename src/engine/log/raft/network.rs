@@ -6,7 +6,7 @@
 //! has.
 
 use super::disk::DiskPath;
-use super::slow_votes::{ElectionPause, VOTE_TIMEOUT, VoteTally, conclude_election};
+use super::slow_votes::{ElectionPause, VOTE_TIMEOUT};
 use super::snapshot_receiver::{INSTALL_TIMEOUT, SnapshotReceiver};
 use super::snapshots::{self, SnapshotSource};
 use super::state_machine::RaftSequencer;
@@ -14,12 +14,11 @@ use super::types::{RaftTypes, Vote};
 use super::wire::{RaftRequest, RaftResponse};
 use crate::SnapshotGate;
 use crate::forward::MemberTransport;
-use blixard_util::task::TaskKind;
 use futures::future::join_all;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
 use openraft::storage::Snapshot;
@@ -28,10 +27,8 @@ use openraft::{OptionalSend, Raft};
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
-
-static VOTE: TaskKind = TaskKind::new("raft-vote");
 
 /// The length of the secret that the members share.
 pub(super) const SECRET_BYTES: usize = 32;
@@ -57,7 +54,6 @@ struct RaftRpcServer {
     snapshots: SnapshotReceiver,
     leader_contact: LeaderContact,
     election_pause: ElectionPause,
-    vote_tally: VoteTally,
 }
 
 impl RaftRpcHandler {
@@ -76,7 +72,6 @@ impl RaftRpcHandler {
             snapshots: SnapshotReceiver::new(gate),
             leader_contact: self.1.clone(),
             election_pause: ElectionPause::default(),
-            vote_tally: VoteTally::default(),
         });
     }
 
@@ -134,14 +129,15 @@ impl RaftRpcServer {
         Ok(match message {
             RaftRequest::Append(request) => {
                 let response = raft.append_entries(request.into()).await.map_err(error_message)?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, Err(AppendError::HigherVote(_))) {
                     self.leader_contact.send_replace(Some(Instant::now()));
                 }
                 RaftResponse::Append(response.into())
             }
             RaftRequest::Vote(request) => {
                 let pending = self.election_pause.start_vote();
-                let response = raft.vote(request.into()).await.map_err(error_message)?;
+                let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(error_message)?;
+                let response = raft.vote(request.received_by(own_vote)).await.map_err(error_message)?;
                 if response.vote_granted {
                     pending.granted();
                 }
@@ -205,7 +201,7 @@ impl RaftClientFactory {
     }
 
     fn client(&self, target: u64) -> RaftClient {
-        RaftClient { target, network: self.clone() }
+        RaftClient { target, network: self.clone(), sends_heartbeats: false }
     }
 
     /// This node's server. None while Raft is starting.
@@ -221,6 +217,7 @@ type VoteResult = Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>>;
 pub(super) struct RaftClient {
     target: u64,
     network: RaftClientFactory,
+    sends_heartbeats: bool,
 }
 
 impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
@@ -228,6 +225,10 @@ impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
 
     async fn new_client(&mut self, target: u64, _node: &()) -> RaftClient {
         self.client(target)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _node: &()) -> RaftClient {
+        RaftClient { sends_heartbeats: true, ..self.client(target) }
     }
 }
 
@@ -252,18 +253,6 @@ impl RaftClient {
         match self.call(message, timeout).await? {
             RaftResponse::Vote(response) => Ok(response.into()),
             _ => Err(unexpected_response()),
-        }
-    }
-
-    /// Requests a vote and passes the response to openraft. If openraft no longer waits, the vote is counted here.
-    async fn request_vote(self, request: VoteRequest<RaftTypes>, respond: oneshot::Sender<VoteResult>) {
-        let response = self.call_for_vote(&RaftRequest::Vote(request.clone().into()), VOTE_TIMEOUT).await;
-        let is_granted = response.as_ref().is_ok_and(|response| response.vote_granted && response.vote == request.vote);
-        let server = self.network.server().filter(|_| is_granted);
-        let granted = server.and_then(|server| server.vote_tally.record(request.vote, self.target));
-        let is_late = respond.send(response).is_err();
-        if is_late && let (Some(server), Some(granted)) = (server, granted) {
-            conclude_election(&server.raft, request, granted).await;
         }
     }
 
@@ -312,19 +301,19 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<RaftTypes>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
-        match self.call(&RaftRequest::Append(request.into()), APPEND_TIMEOUT).await? {
-            RaftResponse::Append(response) => Ok(response.into()),
+        option: RPCOption,
+    ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
+        // openraft sends no heartbeat while the previous one is in flight, so a lost one must end within its interval.
+        let timeout = if self.sends_heartbeats { option.hard_ttl() } else { APPEND_TIMEOUT };
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        match self.call(&RaftRequest::Append(request.into()), timeout).await? {
+            RaftResponse::Append(response) => response.into_result(previous, last).ok_or_else(unexpected_response),
             _ => Err(unexpected_response()),
         }
     }
 
     async fn vote(&mut self, request: VoteRequest<RaftTypes>, _option: RPCOption) -> VoteResult {
-        // The request outlives this call, which openraft abandons after the minimum election timeout.
-        let (respond, response) = oneshot::channel();
-        VOTE.spawn(self.clone().request_vote(request, respond)).detach();
-        response.await.map_err(unreachable)?
+        self.call_for_vote(&RaftRequest::Vote(request.into()), VOTE_TIMEOUT).await
     }
 
     async fn pre_vote(&mut self, request: VoteRequest<RaftTypes>, option: RPCOption) -> VoteResult {

@@ -1,16 +1,11 @@
 //! Elections on slow disks.
 //!
-//! A voter syncs its vote before it responds, but openraft waits for the response only for the minimum election
-//! timeout, and then starts another election. If a sync takes longer, every election fails. Longer timeouts would slow
-//! down every failover. Instead, the candidate also counts the votes that arrive late ([`VoteTally`]), and a voter
-//! keeps out of new elections for a time that grows with its own sync time ([`ElectionPause`]).
+//! A voter syncs its vote before it responds. openraft counts a late response only until the next election, which
+//! starts after the election timeout, so every election fails if a sync takes longer. Longer timeouts would slow down
+//! every failover. Instead, a voter keeps out of new elections for a time that grows with its own sync time
+//! ([`ElectionPause`]).
 
-use super::state_machine::RaftSequencer;
-use super::types::{RaftTypes, Vote};
-use openraft::Raft;
-use openraft::raft::VoteRequest;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -19,50 +14,6 @@ pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a granted vote, in multiples of the time that it took. The winner syncs its vote once more, and then
 /// so does this node, before heartbeats keep it from starting an election. The rest is margin.
 const PAUSE_FACTOR: u32 = 4;
-
-/// The members that have granted this node's newest candidacy.
-#[derive(Default)]
-pub(super) struct VoteTally(Mutex<Option<(Vote, BTreeSet<u64>)>>);
-
-impl VoteTally {
-    /// Records that `voter` has granted `vote`. Returns all that have, including the candidate, whose own vote was
-    /// durable before it sent a request. None if there is a newer candidacy.
-    pub(super) fn record(&self, vote: Vote, voter: u64) -> Option<BTreeSet<u64>> {
-        let mut tally = self.0.lock();
-        tally.take_if(|(counted, _)| *counted < vote);
-        let (counted, granted) = tally.get_or_insert_with(|| (vote, BTreeSet::from([vote.leader_id.node_id])));
-        (*counted == vote).then(|| {
-            granted.insert(voter);
-            granted.clone()
-        })
-    }
-}
-
-/// Makes this node the leader if it is still the candidate of `request` and `granted` is a quorum.
-pub(super) async fn conclude_election(
-    raft: &Raft<RaftTypes, RaftSequencer>,
-    request: VoteRequest<RaftTypes>,
-    granted: BTreeSet<u64>,
-) {
-    let vote = request.vote;
-    // A candidate's log, and so its membership, cannot change unless its vote does.
-    let has_won = raft.with_raft_state(move |state| {
-        *state.vote_ref() == vote && is_quorum(state.membership_state.effective().get_joint_config(), &granted)
-    });
-    if !matches!(has_won.await, Ok(true)) {
-        return;
-    }
-    // openraft becomes the leader when it receives its own vote as committed, unless it has seen a higher one by then.
-    let committed = VoteRequest { vote: Vote { committed: true, ..vote }, ..request };
-    if raft.vote(committed).await.is_ok_and(|response| response.vote_granted) {
-        blixard_util::warn!(%vote, "elected by votes that took longer than the election timeout: a disk or link is slow");
-    }
-}
-
-/// Whether `granted` has a majority of each set of voters. There are two sets during joint consensus.
-fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
-    !voter_sets.is_empty() && voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
-}
 
 /// The time during which this node neither requests nor grants pre-votes, because an election is still in progress.
 #[derive(Default)]
@@ -120,25 +71,6 @@ impl Drop for PendingVote<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn votes_of_different_terms_are_not_added_up() {
-        let tally = VoteTally::default();
-        assert_eq!(tally.record(Vote::new(7, 1), 2), Some([1, 2].into()));
-        assert_eq!(tally.record(Vote::new(8, 1), 3), Some([1, 3].into()));
-        assert_eq!(tally.record(Vote::new(7, 1), 4), None);
-        assert_eq!(tally.record(Vote::new(8, 1), 5), Some([1, 3, 5].into()));
-    }
-
-    #[test]
-    fn a_quorum_is_a_majority_of_every_voter_set() {
-        assert!(is_quorum(&[[1, 2, 3].into()], &[1, 3].into()));
-        assert!(!is_quorum(&[[1, 2, 3, 4].into()], &[1, 3, 9].into()));
-        let joint = [[1, 2, 3].into(), [3, 4, 5].into()];
-        assert!(!is_quorum(&joint, &[1, 2, 3].into()));
-        assert!(is_quorum(&joint, &[1, 3, 4].into()));
-        assert!(!is_quorum(&[], &[1].into()));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn the_pause_grows_with_the_time_that_a_granted_vote_took() {

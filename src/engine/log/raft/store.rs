@@ -11,7 +11,6 @@ use super::types::{Entry, LogId, RaftTypes, Vote};
 use super::writer::{self, WriteCompletion, WriterHandle, WriterJob};
 use crate::Record;
 use blixard_util::mutants::{Mutant, injected};
-use futures::stream::{self, Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -329,20 +328,6 @@ impl RaftLogReader<RaftTypes> for RaftStore {
     ) -> io::Result<Vec<Entry>> {
         let (from, to) = bounds(&range);
         self.entries(from, to, u32::MAX).await
-    }
-
-    /// Reads in chunks: after a start, the range covers everything committed since the last snapshot.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        let (from, to) = bounds(&range);
-        let chunks = stream::try_unfold((self.clone(), from), move |(store, at)| async move {
-            let chunk = if at < to { store.entries(at, to, SEND_BYTES_MAX).await? } else { Vec::new() };
-            let next = at + chunk.len() as u64;
-            Ok::<_, io::Error>((next > at).then(|| (stream::iter(chunk.into_iter().map(Ok)), (store, next))))
-        });
-        Box::pin(chunks.try_flatten())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {

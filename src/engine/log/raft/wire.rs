@@ -6,7 +6,9 @@
 //! this one.
 
 use super::types::{self, RaftTypes, RecordBatch};
-use openraft::raft::{self, AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest};
+use openraft::raft::{
+    self, AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+};
 use openraft::type_config::alias::LeaderIdOf;
 use openraft::{EntryPayload, Membership};
 use serde::{Deserialize, Serialize};
@@ -88,6 +90,7 @@ pub(super) struct AppendRequest {
 #[derive(Serialize, Deserialize)]
 pub(super) enum AppendResponse {
     Success,
+    /// No release sends this.
     PartialSuccess(Option<LogId>),
     Conflict,
     HigherVote(Vote),
@@ -193,37 +196,55 @@ impl From<AppendRequest> for AppendEntriesRequest<RaftTypes> {
     }
 }
 
-impl From<AppendEntriesResponse<RaftTypes>> for AppendResponse {
-    fn from(response: AppendEntriesResponse<RaftTypes>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(last) => Self::PartialSuccess(last.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl From<AppendResult<RaftTypes>> for AppendResponse {
+    fn from(result: AppendResult<RaftTypes>) -> Self {
+        match result {
+            Ok(_last) => Self::Success,
+            // Without the conflict's hint, the leader finds the matching entry by binary search.
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendResponse> for AppendEntriesResponse<RaftTypes> {
-    fn from(response: AppendResponse) -> Self {
-        match response {
-            AppendResponse::Success => Self::Success,
-            AppendResponse::PartialSuccess(last) => Self::PartialSuccess(last.map(Into::into)),
-            AppendResponse::Conflict => Self::Conflict,
-            AppendResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
+impl AppendResponse {
+    /// The result of the request for the entries after `previous` up to `last`. None if this cannot be its response.
+    pub(super) fn into_result(
+        self,
+        previous: Option<types::LogId>,
+        last: Option<types::LogId>,
+    ) -> Option<AppendResult<RaftTypes>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(accepted) => Ok(accepted.map(Into::into)),
+            // The start of the log conflicts with nothing.
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
 impl From<raft::VoteRequest<RaftTypes>> for VoteRequest {
-    fn from(raft::VoteRequest { vote, last_log_id, leadership_transfer }: raft::VoteRequest<RaftTypes>) -> Self {
-        Self { vote: vote.into(), last: last_log_id.map(Into::into), is_transfer: leadership_transfer }
+    fn from(raft::VoteRequest { vote, last_log_id, leadership_transfer_from }: raft::VoteRequest<RaftTypes>) -> Self {
+        Self { vote: vote.into(), last: last_log_id.map(Into::into), is_transfer: leadership_transfer_from.is_some() }
     }
 }
 
+/// An ordinary election, which waits for the leader's lease.
 impl From<VoteRequest> for raft::VoteRequest<RaftTypes> {
-    fn from(VoteRequest { vote, last, is_transfer }: VoteRequest) -> Self {
-        Self { vote: vote.into(), last_log_id: last.map(Into::into), leadership_transfer: is_transfer }
+    fn from(request: VoteRequest) -> Self {
+        Self::new(request.vote.into(), request.last.map(Into::into))
+    }
+}
+
+impl VoteRequest {
+    /// The request for a voter that has `own_vote`. openraft wants the leader that asked for a transfer, which the
+    /// message does not name. Its successor campaigns in the next term, so a transfer in any other term is not from the
+    /// voter's leader.
+    pub(super) fn received_by(self, own_vote: types::Vote) -> raft::VoteRequest<RaftTypes> {
+        let is_next_term = own_vote.leader_id.term.checked_add(1) == Some(self.vote.term);
+        let leadership_transfer_from = (self.is_transfer && is_next_term).then_some(own_vote);
+        raft::VoteRequest { leadership_transfer_from, ..self.into() }
     }
 }
 
@@ -295,12 +316,10 @@ mod tests {
     /// Checks the bytes of `value` in a message, and that they decode to `value` again.
     fn assert_pinned<T, W, M>(value: T, message: impl Fn(W) -> M, expected: &str)
     where
-        T: From<W> + Serialize,
+        T: From<W>,
         W: From<T> + Serialize + DeserializeOwned,
         M: Serialize,
     {
-        // Released nodes send openraft 0.10.0-alpha.37's own encoding after the variant's number.
-        assert_bytes(&value, &expected[2..]);
         let wire = W::from(value);
         let decoded: W = postcard::from_bytes(&postcard::to_stdvec(&wire).unwrap()).unwrap();
         assert_bytes(&message(wire), expected);
@@ -328,9 +347,10 @@ mod tests {
             RaftRequest::Append,
             "00 ac020201 01040307 03 04030800 04030901 06020000006162 04030a02 02020102020203 0401020309 01040306",
         );
-        let transfer =
-            raft::VoteRequest::<RaftTypes> { vote: candidate, last_log_id: Some(id(7)), leadership_transfer: true };
-        assert_pinned(transfer, RaftRequest::Vote, "01 050100 01040307 01");
+        let ordinary = raft::VoteRequest::<RaftTypes>::new(candidate, Some(id(7)));
+        let transfer = raft::VoteRequest { leadership_transfer_from: Some(leader), ..ordinary.clone() };
+        assert_pinned(ordinary, RaftRequest::Vote, "01 050100 01040307 00");
+        assert_bytes(&RaftRequest::Vote(transfer.into()), "01 050100 01040307 01");
         assert_pinned(raft::VoteRequest::<RaftTypes>::new(candidate, None), RaftRequest::PreVote, "02 050100 00 00");
         let transfer = TransferLeaderRequest::<RaftTypes>::new(leader, 9, Some(id(7)));
         assert_pinned(transfer, RaftRequest::Transfer, "03 ac020201 09 01040307");
@@ -339,16 +359,30 @@ mod tests {
     }
 
     #[test]
+    fn only_a_transfer_from_the_voters_leader_overrides_its_lease() {
+        let leader = types::Vote::new_committed(4, 2);
+        let authority = |term, is_transfer| {
+            let request = VoteRequest { vote: types::Vote::new(term, 1).into(), last: None, is_transfer };
+            request.received_by(leader).leadership_transfer_from
+        };
+        assert_eq!(authority(5, true), Some(leader));
+        assert_eq!(authority(5, false), None);
+        assert_eq!(authority(4, true), None, "an earlier leader asked for it");
+    }
+
+    #[test]
     fn responses_have_the_released_bytes() {
         let (leader, candidate) = (types::Vote::new_committed(300, 2), types::Vote::new(5, 1));
-        for (response, expected) in [
-            (AppendEntriesResponse::<RaftTypes>::Success, "00 00"),
-            (AppendEntriesResponse::PartialSuccess(Some(id(7))), "00 01 01040307"),
-            (AppendEntriesResponse::Conflict, "00 02"),
-            (AppendEntriesResponse::HigherVote(leader), "00 03 ac020201"),
+        for (result, expected) in [
+            (Ok(Some(id(9))), "00 00"),
+            (Err(AppendError::Conflict { log_id: id(7), hint: None }), "00 02"),
+            (Err(AppendError::HigherVote(leader)), "00 03 ac020201"),
         ] {
-            assert_pinned(response, RaftResponse::Append, expected);
+            assert_bytes(&RaftResponse::Append(result.clone().into()), expected);
+            assert_eq!(AppendResponse::from(result.clone()).into_result(Some(id(7)), Some(id(9))), Some(result));
         }
+        assert_eq!(AppendResponse::Conflict.into_result(None, Some(id(9))), None);
+        assert_bytes(&RaftResponse::Append(AppendResponse::PartialSuccess(Some(id(7).into()))), "00 01 01040307");
         let granted = raft::VoteResponse::<RaftTypes>::new(candidate, Some(id(7)), true);
         assert_pinned(granted, RaftResponse::Vote, "01 050100 01 01040307");
         assert_bytes(&RaftResponse::Transfer(Ok(())), "02 00");
