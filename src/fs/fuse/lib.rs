@@ -11,6 +11,7 @@ mod blocked;
 mod chunked_text;
 mod document;
 mod files;
+mod lazy_zeros;
 mod local;
 mod mountable;
 mod mountpoint;
@@ -25,6 +26,7 @@ mod sizes;
 mod spawn;
 mod writers;
 
+pub use lazy_zeros::LazyZeros;
 pub use local::LocalTree;
 pub use mountable::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
 
