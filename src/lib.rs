@@ -6,6 +6,8 @@
 //! **All these Rust items are internal,** and change without notice. The interface that releases keep stable is the
 //! file tree, the command line and the configuration.
 
+#![cfg(feature = "node")]
+
 pub use blixard_api as api;
 pub use blixard_cli as cli;
 pub use blixard_cluster as cluster;

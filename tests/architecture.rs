@@ -21,39 +21,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
     ("cli", &["api", "backup", "client", "command", "ninep", "userdata"]),
-    ("cli::args", &["backup", "cli", "client", "command", "cluster", "config", "engine::host::fence"]),
-    (
-        "cli::dispatch",
-        &["backup", "cli", "client", "command", "cluster", "config", "engine", "gateway", "ninep", "oci", "serve"],
-    ),
-    (
-        "cli::doctor",
-        &["cli", "client", "command", "cluster", "config", "engine", "fs::fuse", "ninep", "peers", "serve"],
-    ),
     ("cli::guest_access::cpu", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::share", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "command", "guest::ssh_keys", "ninep"]),
-    ("cli::kind", &["client", "command", "fs::reference"]),
-    ("cli::login", &["cli", "cluster::ca", "ninep"]),
     ("cli::mount", &["cli", "client", "command", "fs::fuse", "fs::remote", "ninep"]),
     (
-        "backup",
+        "cli::node",
         &[
-            "client",
-            "command",
-            "cluster::restore",
-            "engine::local::backup_job",
-            "engine::state::backup",
-            "engine::state::rules",
-            "ninep",
-            "userdata",
+            "backup", "cli", "client", "cluster", "command", "config", "engine", "fs::fuse", "gateway", "ninep", "oci",
+            "peers", "serve",
         ],
     ),
-    ("backup::answer", &["backup", "command", "engine::local::plan_query", "engine::state::recovery"]),
-    (
-        "backup::plan",
-        &["backup", "client", "command", "cluster::restore", "engine::local::backup_job", "engine::state", "ninep"],
-    ),
+    ("backup::plans", &["backup", "client", "cluster::restore", "command", "engine::local", "engine::state", "ninep"]),
 ];
 
 /// Libraries that are confined to a part of a crate, so that they can be replaced.
@@ -73,7 +52,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["engine::log::raft"]),
     ("prometheus_client", &["engine::commit::metrics", "fs::metrics"]),
     ("ratatui", &["cli::top::render", "cli::top::screen"]),
-    ("rcgen", &["cluster::ca", "engine::agent::gateway::authority", "serve::ingress::acme"]),
+    ("rcgen", &["cli::login", "cluster::ca", "engine::agent::gateway::authority", "serve::ingress::acme"]),
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),
@@ -139,13 +118,15 @@ const NONDETERMINISTIC: &[&str] = &[
 const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core::verbs"];
 
 /// The modules with unsafe code: fork(2), which no library can make safe, sigaction(2), and the ioctls that create a
-/// tap, freeze a file system and reseed the kernel.
+/// tap, freeze a file system and reseed the kernel. The global allocator is unsafe by its trait.
 const UNSAFE: &[&str] = &[
     "engine::adapters::process::sandbox::fork",
     "engine::adapters::process::sandbox::loop_device",
     "engine::host::net::tap",
+    "fs::fuse::lazy_zeros",
     "guest::agent::file_system",
     "guest::agent::random",
+    "main",
     "util::signals",
 ];
 

@@ -2,12 +2,11 @@
 
 use super::inventory::check_not_lost;
 use blixard_client::{Cluster, view};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_text::{attrs::quote, size};
 
 use super::download::{Download, reusable_index};
 use super::manifest::{Disk, Manifest, SavedVolume, Volume, backup_name, now, volume_subject};
-use super::operation::has_rules;
+use super::operation::{RULES_VOLUME_LIFECYCLE, has_rules};
 use super::save::{ByPlan, cluster_ms, remove_bases};
 use super::store::Store;
 use super::upload::{Upload, write_volume};
@@ -15,7 +14,7 @@ use super::{read, volumes};
 use blixard_command::failure::{Failure, at};
 
 /// A volume that has been deleted, or has no data yet, needs no backup.
-pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
+pub async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
     read(client, "sync").await?;
     let Some(volume) = volumes::find(client, name).await?.filter(|volume| !volumes::is_blank(volume)) else {
         return Ok(());
@@ -55,7 +54,7 @@ pub(super) async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPl
 }
 
 /// Writes a verified backup to the volume `name`. One that is created stays unusable until it is complete.
-pub(super) async fn restore(
+pub async fn restore(
     client: &Cluster,
     store: &Store,
     manifest: &Manifest,

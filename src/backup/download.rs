@@ -16,12 +16,12 @@ const CHANGED_CHUNKS_MAX: usize = 256;
 
 /// Counts the chunks of the disk that are not all zeros.
 #[derive(Default)]
-pub(super) struct Transfer {
-    pub(super) chunks: u64,
-    pub(super) fetched: u64,
-    pub(super) fetched_bytes: u64,
+pub struct Transfer {
+    pub chunks: u64,
+    pub fetched: u64,
+    pub fetched_bytes: u64,
     /// Those of the fetched ones that had a damaged file.
-    pub(super) repaired: u64,
+    pub repaired: u64,
 }
 
 pub(super) struct Download<'a> {

@@ -7,14 +7,14 @@ use std::path::Path;
 const FIRST_CHARACTERS: [char; 4] = ['.', '@', '#', '$'];
 const NAMES: [&str; 4] = ["Thumbs.db", "desktop.ini", "lost+found", "System Volume Information"];
 
-pub(super) fn is_foreign(name: &str) -> bool {
+pub fn is_foreign(name: &str) -> bool {
     name.starts_with(FIRST_CHARACTERS) || NAMES.contains(&name)
 }
 
 /// The options that keep those in `parents` out of an off-site copy, which would fail at an unreadable one.
 ///
 /// The patterns are absolute, because restic would match others against the parents of `dir` too.
-pub(super) fn restic_excludes(dir: &Path, parents: &[&str]) -> Vec<String> {
+pub fn restic_excludes(dir: &Path, parents: &[&str]) -> Vec<String> {
     let Ok(dir) = dir.canonicalize() else { return Vec::new() };
     let mut escaped = String::new();
     for character in dir.to_string_lossy().chars() {

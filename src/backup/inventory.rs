@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// Names can pass to other disks, so backups are matched by this.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Identity {
+pub enum Identity {
     Vm(String),
     Volume(String),
     /// An older release has recorded only a name, with the VM of a volume or the owner of a VM.
@@ -20,15 +20,15 @@ pub(super) enum Identity {
 
 /// It is empty for the commands that need no node.
 #[derive(Default)]
-pub(super) struct Inventory {
-    pub(super) vms: BTreeMap<Identity, view::Vm>,
-    pub(super) volumes: BTreeMap<Identity, view::Volume>,
+pub struct Inventory {
+    pub vms: BTreeMap<Identity, view::Vm>,
+    pub volumes: BTreeMap<Identity, view::Volume>,
     /// These outlast their disks.
     changed_owners: BTreeMap<Identity, String>,
 }
 
 impl Inventory {
-    pub(super) async fn read(client: &Cluster) -> Result<Inventory, Failure> {
+    pub async fn read(client: &Cluster) -> Result<Inventory, Failure> {
         let mut inventory = Inventory::default();
         // An owner may just have been changed through another node.
         read_optional(client, "sync").await?;
@@ -54,14 +54,14 @@ impl Inventory {
         Ok(inventory)
     }
 
-    pub(super) fn owner(&self, disk: &Identity) -> Option<&String> {
+    pub fn owner(&self, disk: &Identity) -> Option<&String> {
         let of_vm = self.vms.get(disk).map(|vm| &vm.owner);
         let of_volume = self.volumes.get(disk).map(|volume| &volume.owner);
         of_vm.or(of_volume).or(self.changed_owners.get(disk))
     }
 
     /// The disk whose next backup would have this subject.
-    pub(super) fn named(&self, subject: &str) -> Option<&Identity> {
+    pub fn named(&self, subject: &str) -> Option<&Identity> {
         match subject.strip_prefix("volume_") {
             Some(name) => Some(self.volumes.iter().find(|(_, volume)| volume.name == name)?.0),
             None => Some(self.vms.iter().find(|(_, vm)| vm.label() == subject)?.0),
@@ -95,7 +95,7 @@ pub(super) async fn find_loss(client: &Cluster, directory: &str) -> Result<Optio
     Ok(text.unwrap_or_default().lines().next().map(str::to_owned))
 }
 
-pub(super) async fn check_not_lost(client: &Cluster, directory: &str) -> Result<(), Failure> {
+pub async fn check_not_lost(client: &Cluster, directory: &str) -> Result<(), Failure> {
     match find_loss(client, directory).await? {
         Some(loss) => Err(Failure::Vm(format!("{directory}: {loss}; see 'blixard restore-vm --missing'"))),
         None => Ok(()),

@@ -1,33 +1,29 @@
-//! `blixard backup`, `blixard restore-vm` and the runs of plans: a VM in a directory of content-addressed chunks.
+//! `blixard backup` and `blixard restore-vm`: a VM in a directory of content-addressed chunks.
 //!
 //! The directory is a stored format, which docs/internals/vms.md specifies.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-mod answer;
-mod catalog;
-mod detached;
+pub mod catalog;
+pub mod detached;
 pub mod directory;
-mod download;
-mod foreign;
-mod inventory;
-mod manifest;
-mod mount;
-mod offsite;
+pub mod download;
+pub mod foreign;
+pub mod inventory;
+pub mod manifest;
 pub mod operation;
-pub mod plan;
-mod progress;
-mod prune;
-mod qcow2;
+pub mod progress;
+pub mod prune;
+pub mod qcow2;
 mod request;
 pub mod restore;
-mod retention;
+pub mod retention;
 pub mod save;
-mod source;
-mod store;
+pub mod source;
+pub mod store;
 mod upload;
-mod verify;
-mod vms;
+pub mod verify;
+pub mod vms;
 mod volumes;
 
 use blixard_client::Cluster;
@@ -35,6 +31,9 @@ use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::print_error as note;
 use blixard_text::Code;
 use blixard_util::signals::ShutdownSignals;
+
+/// The image of a restored container VM, whose disk has the files of the original image.
+pub const RESTORED_CONTAINER: &str = "restored-container";
 
 /// Like [`explained`], but a signal ends the work.
 async fn interruptible<T>(

@@ -20,19 +20,19 @@ const DISK_BYTES_MAX: u64 = 16 << 40;
 /// The SHA-256 of a chunk before compression, in lowercase hexadecimal. It is safe as a file name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct ChunkId(String);
+pub struct ChunkId(String);
 
 impl ChunkId {
-    pub(super) fn of(bytes: &[u8]) -> ChunkId {
+    pub fn of(bytes: &[u8]) -> ChunkId {
         ChunkId(hex(Sha256::digest(bytes)))
     }
 
     /// Half of the hash, for sets of millions.
-    pub(super) fn key(&self) -> u128 {
+    pub fn key(&self) -> u128 {
         self.0.get(..32).and_then(|half| u128::from_str_radix(half, 16).ok()).unwrap_or_default()
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 }
@@ -48,79 +48,79 @@ impl TryFrom<String> for ChunkId {
 
 /// Everything that a restore needs, apart from the chunks that it names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Manifest {
-    pub(super) name: Option<String>,
+pub struct Manifest {
+    pub name: Option<String>,
     /// RFC 3339.
-    pub(super) created: String,
+    pub created: String,
     /// The line of `vms/ID/spec`. Empty for a detached volume, which is the only one in `volumes`.
-    pub(super) spec: String,
+    pub spec: String,
     /// The hash of the VM's disk image; `None` for a kernel image.
-    pub(super) image_sha256: Option<String>,
-    pub(super) userdata: Option<ChunkId>,
-    pub(super) efivars: Option<ChunkId>,
+    pub image_sha256: Option<String>,
+    pub userdata: Option<ChunkId>,
+    pub efivars: Option<ChunkId>,
     /// `None` if the VM has no disk, or has never been started.
-    pub(super) disk: Option<Disk>,
+    pub disk: Option<Disk>,
     /// These three are missing from the backups of older releases, which ignore them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) identity: Option<String>,
+    pub identity: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) instance_id: Option<String>,
+    pub instance_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) owner: Option<String>,
+    pub owner: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) volumes: Vec<Volume>,
+    pub volumes: Vec<Volume>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) tpm: Option<ChunkId>,
+    pub tpm: Option<ChunkId>,
     /// The key of the plan that made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) plan: Option<String>,
+    pub plan: Option<String>,
     /// A user has asked the plan for it between runs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_extra: bool,
+    pub is_extra: bool,
     /// Identifies the data that was read, so that the next backup can build on this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) version: Option<String>,
+    pub version: Option<String>,
     /// Its image is a container image, so firmware cannot boot its disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) container: bool,
+    pub container: bool,
     /// `set image=` has chosen that image, so the disk may have yet to switch to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) image_changed: bool,
+    pub image_changed: bool,
     /// The hash of the image that last ran on the data, if the disk has yet to switch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) booted_image_sha256: Option<String>,
+    pub booted_image_sha256: Option<String>,
     /// Above the [rank](Manifest::rank) of every backup that was in its directory before it, whatever the clocks said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) order: Option<u64>,
+    pub order: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Volume {
+pub struct Volume {
     pub(super) settings: SavedVolume,
-    pub(super) disk: Disk,
+    pub disk: Disk,
     /// A detached volume has it in its manifest. The backups of older releases lack it for an attached one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) identity: Option<String>,
+    pub identity: Option<String>,
 }
 
 /// The guest's view of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Disk {
-    pub(super) bytes: u64,
+pub struct Disk {
+    pub bytes: u64,
     /// The index of each segment that is not all zeros, by the segment's offset.
-    pub(super) indexes: BTreeMap<u64, ChunkId>,
+    pub indexes: BTreeMap<u64, ChunkId>,
 }
 
 /// The chunks of one segment that are not all zeros, by their offset on the disk.
-pub(super) type Index = BTreeMap<u64, ChunkId>;
+pub type Index = BTreeMap<u64, ChunkId>;
 
 impl Manifest {
-    pub(super) fn created_ms(&self) -> u64 {
+    pub fn created_ms(&self) -> u64 {
         parse_ms(&self.created).unwrap_or_default()
     }
 
     /// A newer backup has a higher one. The backups of older releases have only their time.
-    pub(super) fn rank(&self) -> u64 {
+    pub fn rank(&self) -> u64 {
         self.order.unwrap_or_else(|| self.created_ms())
     }
 
@@ -129,16 +129,16 @@ impl Manifest {
     }
 
     /// The chunks that hold whole files.
-    pub(super) fn files(&self) -> impl Iterator<Item = &ChunkId> {
+    pub fn files(&self) -> impl Iterator<Item = &ChunkId> {
         [&self.userdata, &self.efivars, &self.tpm].into_iter().flatten()
     }
 
     /// The index of each segment of each disk, with its offset.
-    pub(super) fn indexes(&self) -> impl Iterator<Item = (&u64, &ChunkId)> {
+    pub fn indexes(&self) -> impl Iterator<Item = (&u64, &ChunkId)> {
         self.disks().flat_map(|disk| &disk.indexes)
     }
 
-    pub(super) fn disks(&self) -> impl Iterator<Item = &Disk> {
+    pub fn disks(&self) -> impl Iterator<Item = &Disk> {
         self.disk.iter().chain(self.volumes.iter().map(|volume| &volume.disk))
     }
 
@@ -184,24 +184,24 @@ impl Disk {
 }
 
 /// The value of `created` for a backup that starts now.
-pub(super) fn now() -> String {
+pub fn now() -> String {
     rfc3339(now_ms())
 }
 
-pub(super) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     blixard_util::clock::system_millis().unwrap_or_default()
 }
 
-pub(super) fn parse_ms(time: &str) -> Option<u64> {
+pub fn parse_ms(time: &str) -> Option<u64> {
     time.parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 /// Some file systems have no colons in names.
-pub(super) fn backup_name(subject: &str, created: &str) -> String {
+pub fn backup_name(subject: &str, created: &str) -> String {
     format!("{subject}@{}", created.replace([':', '-'], ""))
 }
 
-pub(super) fn subject_of(backup: &str) -> &str {
+pub fn subject_of(backup: &str) -> &str {
     backup.split('@').next().unwrap_or_default()
 }
 
@@ -214,7 +214,7 @@ pub(super) fn volume_subject(name: &str) -> String {
     format!("volume_{name}")
 }
 
-pub(super) fn print_index(index: &Index) -> String {
+pub fn print_index(index: &Index) -> String {
     index.iter().map(|(offset, id)| format!("{offset} {}\n", id.as_str())).collect()
 }
 
@@ -232,7 +232,7 @@ pub(super) fn parse_index(bytes: &[u8], segment: u64) -> Option<Index> {
 /// A volume's settings, as `save` gives them and `restore` takes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedVolume {
-    pub(super) name: String,
+    pub name: String,
     pub(super) serial: String,
     pub(super) size: u64,
     pub(super) iops: u32,

@@ -4,7 +4,6 @@ use super::explained;
 use super::manifest::SavedVolume;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, at};
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::attrs;
@@ -12,11 +11,15 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
+/// The rules numbers from which a cluster has numbered operations, and operations on named volumes.
+const RULES_VOLUMES: u8 = 24;
+pub(super) const RULES_VOLUME_LIFECYCLE: u8 = 25;
+
 pub(super) struct Operation {
     file: ClientFile,
     path: String,
     /// The volumes to read or write.
-    pub(super) volumes: Vec<SavedVolume>,
+    pub volumes: Vec<SavedVolume>,
     /// A restore writes only the volumes.
     pub(super) keeps_disk: bool,
 }
@@ -24,19 +27,19 @@ pub(super) struct Operation {
 /// Where the data of an operation is.
 #[derive(Default, Deserialize)]
 pub(super) struct Subject {
-    pub(super) vm: u64,
-    pub(super) snapshot: Option<String>,
-    pub(super) version: Option<String>,
+    pub vm: u64,
+    pub snapshot: Option<String>,
+    pub version: Option<String>,
     /// The snapshot that the plan has kept from its last backup.
     pub(super) base: Option<String>,
     pub(super) base_version: Option<String>,
     #[serde(default)]
-    pub(super) volumes: Vec<SavedVolume>,
+    pub volumes: Vec<SavedVolume>,
     #[serde(default)]
     pub(super) keeps_disk: bool,
     /// Those of its volumes, by name.
     #[serde(default)]
-    pub(super) identities: BTreeMap<String, String>,
+    pub identities: BTreeMap<String, String>,
 }
 
 /// False until every node has been upgraded to a release with operations.
@@ -48,13 +51,13 @@ pub(super) async fn has_rules(client: &Cluster, wanted: u8) -> Result<bool, Fail
     Ok(client.read_fields::<view::Version>("version").await?.rules >= wanted)
 }
 
-pub(super) fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {
+pub fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(bytes).map_err(|error| at(path)(ClientError::Protocol(error.to_string())))
 }
 
 impl Operation {
     /// Writes the verb with those attributes that have a value.
-    pub(super) async fn start(
+    pub async fn start(
         client: &Cluster,
         path: &str,
         verb: &str,

@@ -21,7 +21,7 @@ use blixard_util::atomic_file;
 const EXPIRED_BYTES_MAX: u64 = 8 << 20;
 
 /// The backups of one plan, or those of no plan, that none of their disks needs.
-pub(super) fn expired(
+pub fn expired(
     store: &Store,
     catalog: &Catalog,
     plan: Option<&str>,
@@ -72,7 +72,7 @@ fn has_substitute(store: &Store, backup: &str, kept: &[&String]) -> Result<bool,
 }
 
 /// Returns the number of bytes of chunks that were freed.
-pub(super) fn prune(store: &Store, expired: &[String]) -> Result<u64, Failure> {
+pub fn prune(store: &Store, expired: &[String]) -> Result<u64, Failure> {
     let _readers = store.exclude_readers()?;
     let (held, unused): (Vec<_>, Vec<_>) = expired.iter().cloned().partition(|backup| store.is_held(backup));
     for backup in held {
@@ -95,7 +95,7 @@ pub(super) fn prune(store: &Store, expired: &[String]) -> Result<u64, Failure> {
 }
 
 /// Removes a plan's expired backups of the cluster. One that is dated in the future stays, and does not count.
-pub(super) fn prune_clusters(store: &Store, plan: &str, retention: &Retention) -> Result<(), Failure> {
+pub fn prune_clusters(store: &Store, plan: &str, retention: &Retention) -> Result<(), Failure> {
     let names = store.names(CLUSTERS)?;
     let mut dated = Vec::from_iter(names.iter().filter_map(|name| Some((name, parse_ms(time_of(name))?))));
     dated.retain(|(name, ms)| subject_of(name) == plan && *ms <= now_ms());
@@ -133,7 +133,7 @@ pub(super) fn shorten_record(path: &Path, bytes_max: u64) -> io::Result<()> {
 }
 
 /// Fails if any manifest or index is unreadable. A manifest that someone has renamed counts too.
-pub(super) fn used_chunks(store: &Store) -> Result<ChunkSet, Failure> {
+pub fn used_chunks(store: &Store) -> Result<ChunkSet, Failure> {
     let mut used = ChunkSet::default();
     for name in &store.possible_manifests()? {
         store

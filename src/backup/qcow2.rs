@@ -24,7 +24,7 @@ const HEADER_BYTES: u32 = 104;
 const COPIED: u64 = 1 << 63;
 
 /// The positions of a file's parts, in clusters.
-pub(super) struct Layout {
+pub struct Layout {
     disk_bytes: u64,
     refcount_table: u64,
     refcount_blocks: std::ops::Range<u64>,
@@ -34,7 +34,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    pub(super) fn of(store: &Store, disk: &Disk) -> Result<Layout, Failure> {
+    pub fn of(store: &Store, disk: &Disk) -> Result<Layout, Failure> {
         let mut chunk_counts = BTreeMap::new();
         for (segment, index) in &disk.indexes {
             chunk_counts.insert(*segment, store.index(*segment, index)?.len() as u64);
@@ -43,7 +43,7 @@ impl Layout {
     }
 
     /// `chunk_counts` has the number of chunks of each segment, by its offset.
-    pub(super) fn new(disk_bytes: u64, chunk_counts: &BTreeMap<u64, u64>) -> Layout {
+    pub fn new(disk_bytes: u64, chunk_counts: &BTreeMap<u64, u64>) -> Layout {
         let clusters = |chunks: &u64| 1 + chunks * CHUNK_CLUSTERS;
         // Each block also counts itself.
         let blocks =
@@ -59,7 +59,7 @@ impl Layout {
     }
 
     /// The parts before the first segment.
-    pub(super) fn metadata(&self) -> impl Iterator<Item = Vec<u8>> {
+    pub fn metadata(&self) -> impl Iterator<Item = Vec<u8>> {
         let segments = (0..self.disk_bytes).step_by(SEGMENT_BYTES as usize);
         let l1_table = table(segments.map(|segment| self.l2_tables.get(&segment).copied().map_or(0, entry)));
         let refcount_table = table(self.refcount_blocks.clone().map(|block| block * CLUSTER_BYTES));
@@ -91,7 +91,7 @@ impl Layout {
     }
 
     /// The L2 table of a segment, which the chunks at these ascending offsets follow.
-    pub(super) fn l2_table(&self, segment: u64, chunks: impl Iterator<Item = u64>) -> Vec<u8> {
+    pub fn l2_table(&self, segment: u64, chunks: impl Iterator<Item = u64>) -> Vec<u8> {
         let mut next = self.l2_tables.get(&segment).map_or(0, |table| table + 1);
         let mut entries = Vec::new();
         for offset in chunks {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use blixard_engine_state::backup::PlanSpec;
 use blixard_text::Refusal;
 use blixard_text::time::canonical_zone;
 use clap::Args;
@@ -14,28 +13,28 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 pub struct Retention {
     /// Keep the newest backups of each VM and volume
     #[arg(long = "keep-last", value_name = "COUNT", default_value_t)]
-    last: u32,
+    pub last: u32,
     /// Keep the last backup of this many hours; hours without a backup do not count
     #[arg(long = "keep-hourly", value_name = "COUNT", default_value_t)]
-    hourly: u32,
+    pub hourly: u32,
     /// The same for days
     #[arg(long = "keep-daily", value_name = "COUNT", default_value_t)]
-    daily: u32,
+    pub daily: u32,
     /// The same for weeks, which start on Monday
     #[arg(long = "keep-weekly", value_name = "COUNT", default_value_t)]
-    weekly: u32,
+    pub weekly: u32,
     /// The same for months
     #[arg(long = "keep-monthly", value_name = "COUNT", default_value_t)]
-    monthly: u32,
+    pub monthly: u32,
     /// The same for years
     #[arg(long = "keep-yearly", value_name = "COUNT", default_value_t)]
-    yearly: u32,
+    pub yearly: u32,
     /// The time zone of those periods
     #[arg(long = "keep-zone", value_name = "ZONE", default_value = "UTC", value_parser = parse_zone)]
-    zone: TimeZone,
+    pub zone: TimeZone,
 }
 
-fn parse_zone(name: &str) -> Result<TimeZone, Refusal> {
+pub fn parse_zone(name: &str) -> Result<TimeZone, Refusal> {
     TimeZoneDatabase::bundled().get(&canonical_zone(name)?).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
@@ -44,21 +43,8 @@ impl Retention {
     pub(super) const FOR_EXTRAS: Retention =
         Retention { last: 10, hourly: 0, daily: 0, weekly: 0, monthly: 0, yearly: 0, zone: TimeZone::UTC };
 
-    /// The spec has its zone written out.
-    pub(super) fn of(spec: &PlanSpec) -> Result<Retention, Refusal> {
-        Ok(Retention {
-            last: spec.keep_last,
-            hourly: spec.keep_hourly,
-            daily: spec.keep_daily,
-            weekly: spec.keep_weekly,
-            monthly: spec.keep_monthly,
-            yearly: spec.keep_yearly,
-            zone: parse_zone(&spec.keep_zone)?,
-        })
-    }
-
     /// `backups` has their names and times, oldest first.
-    pub(super) fn expired<'a>(&self, backups: &[(&'a String, u64)]) -> Vec<&'a String> {
+    pub fn expired<'a>(&self, backups: &[(&'a String, u64)]) -> Vec<&'a String> {
         // The offset tells apart the hour that is repeated in autumn.
         let rules = [
             (self.hourly, "%F %H %z"),

@@ -4,13 +4,12 @@ use super::download::{Download, Transfer};
 use super::manifest::{Manifest, Volume, backup_name, now, now_ms, parse_ms};
 use super::operation::{self, Operation, Subject};
 use super::store::{IfLocked, Store};
-use super::{interruptible, note, read, request, vms};
+use super::{RESTORED_CONTAINER, interruptible, note, read, request, vms};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::progress::with_spinner;
 use blixard_command::text::parse_vm;
-use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_text::kv::KeyValues;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -18,7 +17,7 @@ use std::path::PathBuf;
 
 /// How long a backup waits for other work on the disks, and for its own snapshot.
 const IDLE_MINUTES_MAX: u64 = 60;
-pub(super) const SNAPSHOT_MINUTES_MAX: u64 = 10;
+pub const SNAPSHOT_MINUTES_MAX: u64 = 10;
 
 #[derive(Debug, Clone, Args)]
 pub struct Backup {
@@ -34,17 +33,17 @@ pub struct Backup {
 
 /// The plan that makes a backup.
 #[derive(Clone, Copy)]
-pub(super) struct ByPlan<'a> {
+pub struct ByPlan<'a> {
     /// The plan keeps a snapshot under its name for the next run. None for a backup between runs, which leaves none.
-    pub(super) name: Option<&'a str>,
-    pub(super) key: &'a str,
+    pub name: Option<&'a str>,
+    pub key: &'a str,
     /// Whether it may build on its last backup without reading that.
-    pub(super) is_incremental: bool,
+    pub is_incremental: bool,
 }
 
-pub(super) struct Saved {
-    pub(super) backup: String,
-    pub(super) transfer: Transfer,
+pub struct Saved {
+    pub backup: String,
+    pub transfer: Transfer,
     /// The temporary snapshot.
     snapshot: Option<String>,
 }
@@ -80,12 +79,7 @@ pub async fn run(client: &Cluster, arguments: &Backup) -> Result<(), Failure> {
     print(summary.print().as_bytes())
 }
 
-pub(super) async fn save(
-    client: &Cluster,
-    store: &Store,
-    vm: view::Vm,
-    plan: Option<ByPlan<'_>>,
-) -> Result<Saved, Failure> {
+pub async fn save(client: &Cluster, store: &Store, vm: view::Vm, plan: Option<ByPlan<'_>>) -> Result<Saved, Failure> {
     let id = &vm.id.to_string();
     let label = vm.name.as_deref().unwrap_or(id);
     for hostdev in &vm.hostdevs {

@@ -24,13 +24,13 @@ pub(super) struct Source<'a> {
     /// The VM, or the volume that is restored alone.
     pub(super) chosen: &'a SavedDisk,
     /// Where the VM's volumes come from.
-    pub(super) volumes: Vec<&'a SavedDisk>,
-    pub(super) manifest: Manifest,
+    pub volumes: Vec<&'a SavedDisk>,
+    pub manifest: Manifest,
 }
 
 impl<'a> Source<'a> {
     /// `filled` is the saved VM, if it is to get back only what it lacks.
-    pub(super) fn new(
+    pub fn new(
         store: &'a Store,
         catalog: &'a Catalog,
         chosen: &'a SavedDisk,
@@ -104,7 +104,7 @@ impl<'a> Source<'a> {
     }
 
     /// Names each backup that was used, and its age.
-    pub(super) fn report(&self, keeps_first_disk: bool) {
+    pub fn report(&self, keeps_first_disk: bool) {
         if !keeps_first_disk {
             self.report_disk(self.chosen);
         }
@@ -135,7 +135,7 @@ fn read_volume(store: &Store, saved: &SavedDisk) -> Result<Volume, Failure> {
 }
 
 /// The backups that a restore of this backup, VM or volume reads.
-pub(super) fn backups_for(store: &Store, catalog: &Catalog, which: &str) -> Result<Vec<String>, Failure> {
+pub fn backups_for(store: &Store, catalog: &Catalog, which: &str) -> Result<Vec<String>, Failure> {
     let chosen = catalog.select(Some(which))?;
     let mut backups = vec![chosen.backup.clone()];
     if chosen.name() != which {

@@ -2,7 +2,7 @@
 
 use super::foreign::is_foreign;
 use super::manifest::{ChunkId, Disk, Index, MAGIC, Manifest, parse_index, subject_of};
-use super::progress::Reporter;
+use super::progress::{Listener, Reporter};
 use blixard_command::failure::Failure;
 use blixard_text::chunk_request::CHUNK_BYTES;
 use blixard_util::atomic_file;
@@ -13,19 +13,19 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-pub(super) const CHUNKS: &str = "chunks";
-pub(super) const MANIFESTS: &str = "manifests";
+pub const CHUNKS: &str = "chunks";
+pub const MANIFESTS: &str = "manifests";
 /// The cluster's own backups, which plans add.
-pub(super) const CLUSTERS: &str = "clusters";
+pub const CLUSTERS: &str = "clusters";
 /// The paths of the backups that pruning has removed. Any other that is gone was lost.
-pub(super) const EXPIRED: &str = "expired";
+pub const EXPIRED: &str = "expired";
 /// The ending of a file that is being written.
-pub(super) const TEMPORARY: &str = ".new";
+pub const TEMPORARY: &str = ".new";
 /// Above the size of any chunk's file, and of the manifest of the largest disk.
 pub(super) const FILE_BYTES_MAX: usize = 4 << 20;
 
-pub(super) struct Store {
-    pub(super) dir: PathBuf,
+pub struct Store {
+    pub dir: PathBuf,
     /// A writer locks `lock`, because two writers of a chunk would share its temporary file. A reader shares a lock on
     /// `chunks`, which holds back pruning, or on the one manifest that it needs.
     _lock: Option<File>,
@@ -35,25 +35,29 @@ pub(super) struct Store {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum IfLocked {
+pub enum IfLocked {
     Fail,
     Wait,
 }
 
 impl Store {
     /// Opens the directory for reading, also on a medium that has no locks.
-    pub(super) fn open(dir: &Path) -> Store {
+    pub fn open(dir: &Path) -> Store {
         let lock = File::open(dir.join(CHUNKS)).ok().filter(|chunks| chunks.lock_shared().is_ok());
         Store { _lock: lock, ..Store::unlocked(dir) }
     }
 
     /// For a thread that reads under the lock of another `Store`.
-    pub(super) fn unlocked(dir: &Path) -> Store {
+    pub fn unlocked(dir: &Path) -> Store {
         Store { dir: dir.to_owned(), _lock: None, last_rank: Cell::default(), progress: Reporter::default() }
     }
 
+    pub fn report_progress_to(&mut self, listener: Listener) {
+        self.progress = Reporter(Some(listener));
+    }
+
     /// Lets pruning go on, and keeps only this backup from it. The reader's lock stays if the medium refuses that.
-    pub(super) fn hold_only(&mut self, backup: &str) {
+    pub fn hold_only(&mut self, backup: &str) {
         if let Ok(manifest) = File::open(self.dir.join(MANIFESTS).join(backup))
             && manifest.try_lock_shared().is_ok()
         {
@@ -70,7 +74,7 @@ impl Store {
     }
 
     /// Opens the directory for writing, and creates it if needed.
-    pub(super) fn create(dir: &Path, if_locked: IfLocked) -> Result<Store, Failure> {
+    pub fn create(dir: &Path, if_locked: IfLocked) -> Result<Store, Failure> {
         create_dir(&dir.join(CHUNKS)).and_then(|()| create_dir(&dir.join(MANIFESTS)))?;
         let lock_path = dir.join("lock");
         let lock = File::options().write(true).create(true).truncate(false).mode(0o600).open(&lock_path);
@@ -105,7 +109,7 @@ impl Store {
     }
 
     /// Reads a chunk and verifies it.
-    pub(super) fn chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
+    pub fn chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
         let problem = match read_file(&self.chunk_path(id)).map(|frame| decompress(id, &frame)) {
             Ok(Some(bytes)) => return Ok(bytes),
             Ok(None) => "is damaged".to_owned(),
@@ -116,13 +120,13 @@ impl Store {
     }
 
     /// Reads a chunk of a disk, which has the full size.
-    pub(super) fn disk_chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
+    pub fn disk_chunk(&self, id: &ChunkId) -> Result<Vec<u8>, Failure> {
         let chunk = self.chunk(id)?;
         if chunk.len() as u64 == CHUNK_BYTES { Ok(chunk) } else { Err(self.bad_chunk(id, "is not a part of a disk")) }
     }
 
     /// Reads the index of the segment at this offset.
-    pub(super) fn index(&self, segment: u64, id: &ChunkId) -> Result<Index, Failure> {
+    pub fn index(&self, segment: u64, id: &ChunkId) -> Result<Index, Failure> {
         parse_index(&self.chunk(id)?, segment).ok_or_else(|| self.bad_chunk(id, "is not an index"))
     }
 
@@ -131,7 +135,7 @@ impl Store {
     }
 
     /// Stores these bytes, unless an intact copy is there.
-    pub(super) fn add(&self, bytes: &[u8]) -> Result<ChunkId, Failure> {
+    pub fn add(&self, bytes: &[u8]) -> Result<ChunkId, Failure> {
         let id = ChunkId::of(bytes);
         if self.chunk(&id).is_err() {
             let frame = zstd::bulk::compress(bytes, zstd::DEFAULT_COMPRESSION_LEVEL).map_err(file_error(&self.dir))?;
@@ -153,7 +157,7 @@ impl Store {
     }
 
     /// The sorted names in a subdirectory, which need not exist, without the foreign ones.
-    pub(super) fn names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
+    pub fn names(&self, subdirectory: &str) -> Result<Vec<String>, Failure> {
         let mut names = self.all_names(subdirectory)?;
         // The cluster's backup is written under that name.
         names.retain(|name| name == TEMPORARY || !is_foreign(name));
@@ -173,12 +177,12 @@ impl Store {
     }
 
     /// The names of the backups, by VM and then by time.
-    pub(super) fn backups(&self) -> Result<Vec<String>, Failure> {
+    pub fn backups(&self) -> Result<Vec<String>, Failure> {
         Ok(self.names(MANIFESTS)?.into_iter().filter(|name| is_backup_name(name)).collect())
     }
 
     /// The backups, and the files that may be manifests which someone has renamed.
-    pub(super) fn possible_manifests(&self) -> Result<Vec<String>, Failure> {
+    pub fn possible_manifests(&self) -> Result<Vec<String>, Failure> {
         Ok(self.all_names(MANIFESTS)?.into_iter().filter(|name| self.may_be_manifest(name)).collect())
     }
 
@@ -202,7 +206,7 @@ impl Store {
     }
 
     /// The paths `chunks/XX`.
-    pub(super) fn chunk_directories(&self) -> Result<Vec<String>, Failure> {
+    pub fn chunk_directories(&self) -> Result<Vec<String>, Failure> {
         let mut prefixes = self.names(CHUNKS)?;
         prefixes.retain(|name| name.len() == 2 && name.bytes().all(|byte| byte.is_ascii_hexdigit()));
         Ok(prefixes.iter().map(|prefix| format!("{CHUNKS}/{prefix}")).collect())
@@ -236,7 +240,7 @@ impl Store {
     }
 
     /// Reads the chunks of a backup that are not known to be intact, and adds them to those.
-    pub(super) fn verify_chunks(&self, manifest: &Manifest, intact: &mut ChunkSet) -> Result<(), Failure> {
+    pub fn verify_chunks(&self, manifest: &Manifest, intact: &mut ChunkSet) -> Result<(), Failure> {
         manifest.files().try_for_each(|id| self.chunk(id).map(drop))?;
         manifest.disks().try_for_each(|disk| self.verify_disk(disk, intact))
     }
@@ -258,12 +262,12 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn sync(&self, subdirectory: &str) -> Result<(), Failure> {
+    pub fn sync(&self, subdirectory: &str) -> Result<(), Failure> {
         let dir = self.dir.join(subdirectory);
         File::open(&dir).and_then(|dir| dir.sync_all()).map_err(file_error(&dir))
     }
 
-    pub(super) fn manifest(&self, backup: &str) -> Result<Manifest, Failure> {
+    pub fn manifest(&self, backup: &str) -> Result<Manifest, Failure> {
         let path = self.dir.join(MANIFESTS).join(backup);
         let decoded = Manifest::decode(&read_file(&path).map_err(file_error(&path))?);
         decoded.map_err(|problem| Failure::Vm(format!("the manifest {} {problem}", path.display())))
@@ -272,7 +276,7 @@ impl Store {
     /// Completes a backup. Its chunks are durable before it becomes visible.
     ///
     /// Its order is at least the cluster's time, which never goes back. So it also holds if directories are merged.
-    pub(super) fn add_manifest(&self, backup: &str, mut manifest: Manifest, cluster_ms: u64) -> Result<(), Failure> {
+    pub fn add_manifest(&self, backup: &str, mut manifest: Manifest, cluster_ms: u64) -> Result<(), Failure> {
         let last_rank = match self.last_rank.get() {
             Some(rank) => rank,
             None => self
@@ -294,14 +298,14 @@ impl Store {
 
 /// A set of chunks. Backups share most of their indexes, so each is read only once.
 #[derive(Default)]
-pub(super) struct ChunkSet {
+pub struct ChunkSet {
     chunks: BTreeSet<u128>,
     /// All chunks that these list are in the set.
     indexes: BTreeSet<u128>,
 }
 
 impl ChunkSet {
-    pub(super) fn contains(&self, id: &ChunkId) -> bool {
+    pub fn contains(&self, id: &ChunkId) -> bool {
         self.chunks.contains(&id.key()) || self.indexes.contains(&id.key())
     }
 }
@@ -312,7 +316,7 @@ fn is_backup_name(name: &str) -> bool {
 }
 
 /// A chunk's path in the directory.
-pub(super) fn chunk_name(id: &ChunkId) -> String {
+pub fn chunk_name(id: &ChunkId) -> String {
     format!("{CHUNKS}/{}/{}", id.as_str().get(..2).unwrap_or_default(), id.as_str())
 }
 
@@ -327,10 +331,10 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-pub(super) fn create_dir(path: &Path) -> Result<(), Failure> {
+pub fn create_dir(path: &Path) -> Result<(), Failure> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(file_error(path))
 }
 
-pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub fn file_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::LocalFile { path: path.to_owned(), error }
 }

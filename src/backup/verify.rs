@@ -4,7 +4,6 @@ use super::catalog::{Catalog, SavedDisk};
 use super::manifest::{Manifest, subject_of};
 use super::source::backups_for;
 use super::store::{ChunkSet, Store};
-use blixard_cluster::restore::check_backup;
 use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::progress::Spinner;
@@ -12,7 +11,6 @@ use blixard_text::attrs::parse_words;
 use blixard_text::columns::Table;
 use blixard_text::size;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// The contents of `file=` would fill the screen.
 fn without_contents(spec: &str) -> String {
@@ -28,7 +26,7 @@ fn without_contents(spec: &str) -> String {
 }
 
 /// By name, and then oldest first.
-pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Result<(), Failure> {
+pub fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Result<(), Failure> {
     let mut contents = BTreeMap::<&str, Vec<&SavedDisk>>::new();
     for disk in catalog.disks() {
         contents.entry(&disk.backup).or_default().push(disk);
@@ -61,7 +59,7 @@ pub(super) fn list(store: &Store, catalog: &Catalog, shows_specs: bool) -> Resul
 }
 
 /// Names can pass to other VMs and volumes, so this goes by identity.
-pub(super) fn list_originals(catalog: &Catalog) -> Result<(), Failure> {
+pub fn list_originals(catalog: &Catalog) -> Result<(), Failure> {
     let mut table = Table::new(&["backup", "path"]);
     for disk in catalog.disks() {
         if let Some(vm) = catalog.cluster.vms.get(&disk.identity) {
@@ -73,7 +71,7 @@ pub(super) fn list_originals(catalog: &Catalog) -> Result<(), Failure> {
     print(table.print().as_bytes())
 }
 
-pub(super) fn check(store: &Store, catalog: &Catalog, which: Option<&str>) -> Result<(), Failure> {
+pub fn check(store: &Store, catalog: &Catalog, which: Option<&str>) -> Result<(), Failure> {
     let backups = match which {
         None => store.backups()?,
         Some(backup) if catalog.unreadable.contains_key(backup) => vec![backup.to_owned()],
@@ -97,21 +95,12 @@ pub(super) fn check(store: &Store, catalog: &Catalog, which: Option<&str>) -> Re
 }
 
 /// Reads a backup's manifest, and every chunk of it that is not known to be intact.
-pub(super) fn verify(store: &Store, backup: &str, intact: &mut ChunkSet) -> Result<(), Failure> {
+pub fn verify(store: &Store, backup: &str, intact: &mut ChunkSet) -> Result<(), Failure> {
     verify_chunks(store, backup, &store.manifest(backup)?, intact)
 }
 
-pub(super) fn verify_chunks(
-    store: &Store,
-    backup: &str,
-    manifest: &Manifest,
-    intact: &mut ChunkSet,
-) -> Result<(), Failure> {
+pub fn verify_chunks(store: &Store, backup: &str, manifest: &Manifest, intact: &mut ChunkSet) -> Result<(), Failure> {
     let _spinner = Spinner::new(&format!("verifying {backup}"));
     let remedy = "a new backup into this directory repairs it if the VM still has that data";
     store.verify_chunks(manifest, intact).map_err(|failure| Failure::Vm(format!("{failure}; {remedy}")))
-}
-
-pub(super) fn verify_cluster(path: &Path) -> Result<(), Failure> {
-    check_backup(path).map_err(|error| Failure::Vm(error.to_string()))
 }

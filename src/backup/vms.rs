@@ -25,18 +25,13 @@ pub(super) async fn when(client: &Cluster, id: &str, is_done: impl Fn(&Vm) -> bo
 }
 
 /// Like [`when`], but gives up on a storage that hangs.
-pub(super) async fn within(
-    client: &Cluster,
-    id: &str,
-    minutes: u64,
-    is_done: impl Fn(&Vm) -> bool,
-) -> Result<Vm, Failure> {
+pub async fn within(client: &Cluster, id: &str, minutes: u64, is_done: impl Fn(&Vm) -> bool) -> Result<Vm, Failure> {
     let stalled = |_| Failure::Vm(format!("the disks of VM {id} have been busy for {minutes} minutes; see its status"));
     timeout(Duration::from_secs(minutes * 60), when(client, id, is_done)).await.map_err(stalled)?
 }
 
 /// It passes if the user may not see the node.
-pub(super) async fn check_node_up(client: &Cluster, vm: &Vm) -> Result<(), Failure> {
+pub async fn check_node_up(client: &Cluster, vm: &Vm) -> Result<(), Failure> {
     let Some(name) = &vm.node else { return Ok(()) };
     let node = client.view::<Node>(&format!("nodes/{name}")).await;
     if node.is_ok_and(|node| matches!(node.state, NodeState::Down | NodeState::Lost)) {
@@ -51,7 +46,7 @@ pub(super) async fn control(client: &Cluster, id: &str, line: &str) -> Result<()
 }
 
 /// The directories in the tree of the VM, if it has a first disk, and of its volumes.
-pub(super) fn disk_directories(vm: &Vm) -> impl Iterator<Item = String> {
+pub fn disk_directories(vm: &Vm) -> impl Iterator<Item = String> {
     let own = vm.spec.disk().map(|_| format!("vms/{}", vm.id));
     own.into_iter().chain(vm.volumes.iter().map(|volume| format!("volumes/{}", volume.name)))
 }
@@ -61,11 +56,11 @@ pub(super) fn lacks_disk(vm: &Vm) -> bool {
     vm.disk_missing || vm.state == VmState::Defined
 }
 
-pub(super) fn is_off(vm: &Vm) -> bool {
+pub fn is_off(vm: &Vm) -> bool {
     matches!(vm.state, VmState::Stopped | VmState::Suspended | VmState::Asleep | VmState::Failed)
 }
 
-pub(super) fn is_idle(vm: &Vm) -> bool {
+pub fn is_idle(vm: &Vm) -> bool {
     vm.disk_job.is_none() && vm.devices.is_none()
 }
 

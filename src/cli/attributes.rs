@@ -3,8 +3,7 @@
 //! There are hundreds, so they are looked up only after the plain grammar has failed to parse a command line.
 
 use crate::grammar;
-use crate::kind::AttributeDoc;
-use crate::kind::{self, Kind};
+use blixard_command::kind::{self, AttributeDoc, Kind};
 use blixard_text::{nearest_attribute, yes_no};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command};
@@ -22,21 +21,21 @@ pub(super) fn of(path: &[&str]) -> Vec<AttributeDoc> {
         _ => return Vec::new(),
     };
     match kind::named(noun) {
-        Some(kind) if verb == "create" => kind.attributes(),
+        Some(kind) if verb == "create" => kind.attributes.clone(),
         Some(kind) => of_verb(kind, verb),
         None => Vec::new(),
     }
 }
 
 fn of_verb(kind: &Kind, verb: &str) -> Vec<AttributeDoc> {
-    let of_kind = if verb == "set" || kind.directory == "hostdevs" { kind.attributes() } else { Vec::new() };
-    let describe = |name: &&str| match *name {
+    let of_kind = if verb == "set" || kind.directory == "hostdevs" { &*kind.attributes } else { &[] };
+    let describe = |name: &String| match name.as_str() {
         "version" => AttributeDoc::new(name, "N", "act only if the object has this version"),
         "id" => AttributeDoc::new(name, "KEY", "act only once for this key"),
         "force" => AttributeDoc::new(name, "yes|no", ""),
         _ => of_kind.iter().find(|doc| doc.name == *name).cloned().unwrap_or(AttributeDoc::new(name, "VALUE", "")),
     };
-    kind.verbs.iter().filter(|known| known.name == verb).flat_map(|verb| verb.attributes).map(describe).collect()
+    kind.verbs.iter().filter(|known| known.name == verb).flat_map(|verb| &verb.attributes).map(describe).collect()
 }
 
 /// Whether the argument's values have this form.

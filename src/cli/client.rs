@@ -7,21 +7,16 @@ use blixard_command::failure::{Failure, explained};
 use blixard_command::text::cat;
 use blixard_ninep::client::{ClientOptions, NodeList};
 use clap::{Args, Subcommand};
-use rustix::fs::{MemfdFlags, Mode};
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// The exit status after a closed pipe, as the shell reports it for SIGPIPE.
 const EXIT_PIPE_CLOSED: u8 = 128 + 13;
-const DESCRIPTOR_PATHS: [&str; 3] = ["/dev/fd", "/dev/stdin", "/proc/self/fd"];
-const IDENTITY_BYTES_MAX: u64 = 1 << 20;
 
 /// Options for connecting to a node.
 #[derive(Debug, Clone, Args)]
-pub(super) struct ConnectArgs {
+pub struct ConnectArgs {
     /// The node to connect to, as a dial string: unix!/run/blixard/sock, tls!alpha!5640 (or just alpha) or
     /// tcp!127.0.0.1!564. Of several, with commas between them, the first that answers is used; default: those of the
     /// current context, else unix!/run/blixard/sock
@@ -67,23 +62,8 @@ impl ConnectArgs {
         Ok(all)
     }
 
-    /// An identity such as `/dev/fd/3` or `<(pass show blixard)` gets a path that other processes and later
-    /// connections can read, for as long as the returned file is open.
-    fn keep_identity_readable(&mut self) -> Result<Option<File>, Failure> {
-        let is_descriptor = |path: &&mut PathBuf| DESCRIPTOR_PATHS.iter().any(|dir| path.starts_with(dir));
-        let Some(path) = self.identity.as_mut().filter(is_descriptor) else { return Ok(None) };
-        let file = open_rereadable(path).map_err(|error| Failure::LocalFile { path: path.clone(), error })?;
-        *path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();
-        Ok(Some(file))
-    }
-
-    /// The files and directories that hold the user's identities, for any cluster.
-    fn identity_files(&self) -> Vec<PathBuf> {
-        context::identity_files().into_iter().chain(self.identity.clone()).collect()
-    }
-
     /// A command line that reaches the same cluster from another directory and environment.
-    fn as_arguments(&self) -> Result<Vec<String>, Failure> {
+    pub(super) fn as_arguments(&self) -> Result<Vec<String>, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
         let program = std::env::current_exe().map_err(Failure::Runtime)?;
         let identity = options.identity.map(std::path::absolute).transpose().map_err(Failure::Runtime)?;
@@ -92,7 +72,7 @@ impl ConnectArgs {
     }
 
     /// Connects to the first node that answers.
-    pub(super) async fn connect(&self, large_messages: bool) -> Result<Cluster, Failure> {
+    pub async fn connect(&self, large_messages: bool) -> Result<Cluster, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
         nodes
             .connect(&ClientOptions { large_messages, ..options })
@@ -102,20 +82,8 @@ impl ConnectArgs {
     }
 }
 
-/// Opens a regular file, and copies anything else into memory.
-fn open_rereadable(path: &Path) -> io::Result<File> {
-    let file = File::open(path)?;
-    if file.metadata()?.is_file() {
-        return Ok(file);
-    }
-    let mut copy = File::from(rustix::fs::memfd_create("identity", MemfdFlags::CLOEXEC)?);
-    rustix::fs::fchmod(&copy, Mode::RUSR)?;
-    io::copy(&mut file.take(IDENTITY_BYTES_MAX), &mut copy)?;
-    Ok(copy)
-}
-
 /// Runs a command on a single-threaded runtime.
-pub(super) fn block_on<T>(command: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+pub fn block_on<T>(command: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Runtime(error).to_string())?;
     let done = runtime.block_on(command);
@@ -185,10 +153,6 @@ pub(super) enum ClientCommand {
     Exec(guest_access::Exec),
     /// Open root's shell in a VM; it needs no network and no SSH server
     Shell(guest_access::Exec),
-    /// Run a command in a VM, in this directory; without --read-only the guest can change its files
-    Cpu(guest_access::Cpu),
-    /// Mount a directory of this machine in a guest, until SIGINT or SIGTERM
-    Share(guest_access::Share),
     /// Run ssh through the cluster, to a VM whose network you need not reach
     Ssh(guest_access::Ssh),
     /// Forward local ports to ports of a guest, until SIGINT or SIGTERM
@@ -265,9 +229,25 @@ pub(super) enum ClientCommand {
 
 /// Runs the command and reports a failure on standard error.
 pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
+    // Keep our failures distinct from the exit status of the job or command.
+    let on_failure = match verb {
+        ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
+        ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
+        ClientCommand::Exec(_) | ClientCommand::Shell(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+        _ => ExitCode::FAILURE,
+    };
+    finish(connect_and_run(at, verb), on_failure)
+}
+
+/// As `blixard write` does.
+pub fn write(at: &ConnectArgs, path: String, text: String) -> ExitCode {
+    run(at, &ClientCommand::Write { path, text: Some(text), append: false, wait: None })
+}
+
+pub(super) fn finish(command: impl Future<Output = Result<ExitCode, Failure>>, on_failure: ExitCode) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
     let done = runtime.and_then(|runtime| {
-        let done = runtime.block_on(connect_and_run(at, verb));
+        let done = runtime.block_on(command);
         // Do not wait for an abandoned read of standard input.
         runtime.shutdown_background();
         done
@@ -278,15 +258,7 @@ pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
         Err(failure) => {
             // A failure here cannot be reported. Use one write, because other processes may share standard error.
             let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
-            // Keep our failures distinct from the exit status of the job or command.
-            match verb {
-                ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
-                ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
-                ClientCommand::Exec(_) | ClientCommand::Shell(_) | ClientCommand::Cpu(_) => {
-                    ExitCode::from(jobs::EXIT_NEVER_RAN)
-                }
-                _ => ExitCode::FAILURE,
-            }
+            on_failure
         }
     }
 }
@@ -301,12 +273,10 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         ClientCommand::Run(run) => run.sends_input(),
         _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),
     };
-    let at = &mut match verb {
+    let at = &match verb {
         ClientCommand::Ssh(ssh) => at.with(&ssh.parse()?.own)?,
         _ => at.clone(),
     };
-    let connects_again = matches!(verb, ClientCommand::Cpu(_) | ClientCommand::Share(_));
-    let _identity = if connects_again { at.keep_identity_readable()? } else { None };
     let client = at.connect(large_messages).await?;
     explained(&client, dispatch(at, &client, verb)).await
 }
@@ -333,12 +303,6 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Dial(dial) => dial.run(client).await,
         ClientCommand::Exportfs(export) => export.run(client).await,
         ClientCommand::Exec(args) | ClientCommand::Shell(args) => return guest_access::exec(client, args).await,
-        ClientCommand::Cpu(cpu) => {
-            return cpu.run(client, &connection.identity_files(), &connection.as_arguments()?).await;
-        }
-        ClientCommand::Share(share) => {
-            share.run(client, &connection.identity_files(), async || connection.connect(false).await).await
-        }
         ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
         ClientCommand::Console(args) => return guest_access::console(client, args).await,
         ClientCommand::Jobs { json } => jobs::list(client, *json).await,

@@ -2,10 +2,10 @@
 //! and files come from the node.
 
 use super::args::Shell;
+use super::attributes;
 use super::client::ConnectArgs;
 use super::grammar;
-use super::{attributes, kind};
-use crate::kind::AttributeDoc;
+use blixard_command::kind::{self, AttributeDoc};
 use blixard_ninep::Qid;
 use blixard_ninep::client::ListedEntry;
 use clap::{Arg, Command, FromArgMatches, ValueHint};

@@ -41,7 +41,7 @@ pub(super) async fn new(
     words: &[String],
     wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
-    let kind = crate::kind::named(kind).map_or(kind, |kind| &kind.directory);
+    let kind = blixard_command::kind::named(kind).map_or(kind, |kind| &kind.directory);
     let path = format!("{kind}/new");
     // Otherwise a job would wait for input, and no other client knows its number yet.
     let closes_input = kind == "jobs" && wait.is_some();

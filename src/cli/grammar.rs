@@ -2,9 +2,9 @@
 
 use crate::args::{Command as Parsed, CommandLine};
 use crate::client::{ClientCommand, ConnectArgs};
-use crate::kind::{self, KINDS, Kind};
 use crate::objects::{self, ObjectCommand};
 use crate::vms::VmCommand;
+use blixard_command::kind::{self, KINDS, Kind};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 /// Each has its title, its commands, and a kind after which they work too.
@@ -40,10 +40,9 @@ pub(super) fn command() -> Command {
 
 fn add_kind(mut root: Command, kind: &'static Kind) -> Command {
     let names = kind::names(kind);
-    let name =
-        names.iter().map(String::as_str).find(|name| root.find_subcommand(name).is_some()).unwrap_or(kind.facts.noun);
+    let name = names.iter().map(String::as_str).find(|name| root.find_subcommand(name).is_some()).unwrap_or(&kind.noun);
     if root.find_subcommand(name).is_none() {
-        root = root.subcommand(Command::new(kind.facts.noun).about(format!("List and manage {name}s")));
+        root = root.subcommand(Command::new(&kind.noun).about(format!("List and manage {name}s")));
     }
     let shared = Vec::from_iter(shared_with(kind).into_iter().filter_map(|name| root.find_subcommand(name)).cloned());
     root.mut_subcommand(name, |mut command| {
@@ -69,7 +68,7 @@ fn add_kind(mut root: Command, kind: &'static Kind) -> Command {
 
 /// The top-level commands that also work after the kind.
 fn shared_with(kind: &Kind) -> Vec<&'static str> {
-    let groups = GROUPS.iter().filter(|group| group.2 == Some(kind.facts.noun));
+    let groups = GROUPS.iter().filter(|group| group.2 == Some(&kind.noun));
     groups.flat_map(|group| group.1.split(' ')).collect()
 }
 

@@ -1,7 +1,9 @@
-//! The command line. `blixard serve` runs a node, a few commands work on its data directory, and the rest are 9P
-//! clients of a running node.
+//! The command line: the grammar of all commands, and those that are 9P clients of a running node. `node/` runs the
+//! others, and a client's build leaves it out.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+// Some helpers serve only the commands of `linux`.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod args;
 mod attributes;
@@ -10,20 +12,23 @@ mod completion;
 mod context;
 mod dashboard;
 mod dispatch;
-mod doctor;
 mod files;
 mod grammar;
 mod guest_access;
 mod history;
 mod image;
 mod jobs;
-mod kind;
+#[cfg_attr(not(target_os = "linux"), path = "not_linux.rs")]
+mod linux;
 mod listen;
 mod local_files;
 mod login;
 mod manual;
+#[cfg(target_os = "linux")]
 mod mount;
+#[cfg(target_os = "linux")]
 mod mount_helper;
+pub mod node_args;
 mod objects;
 mod pack;
 mod proxy;
@@ -39,27 +44,27 @@ mod userdata;
 mod users;
 mod vms;
 
-use args::Internal;
-use clap::{CommandFactory, Parser, Subcommand};
+pub use client::{ConnectArgs, block_on, write};
+pub use dispatch::{RunNodeCommand, refuse_node_command};
+pub use secret::check_export;
+pub use users::add as add_user;
+
+use clap::CommandFactory;
 use std::process::ExitCode;
 
 /// Parses this process's arguments and runs the command.
-pub fn main() -> ExitCode {
-    if mount_helper::is_invoked() {
-        return mount_helper::main();
+pub fn main(run_node_command: RunNodeCommand) -> ExitCode {
+    if let Some(exit_code) = linux::run_helper() {
+        return exit_code;
     }
     completion::exit_if_requested();
-    if std::env::args_os().nth(1).is_some_and(|name| Internal::has_subcommand(&name.to_string_lossy())) {
-        return dispatch::run_internal(Internal::parse());
-    }
     let mut words = Vec::from_iter(std::env::args_os());
     // `scp -S` and `sftp -S` take a program without arguments, and pass it options of ssh.
     if words.get(1).and_then(|word| word.to_str()).is_some_and(|word| word == "-x" || word.starts_with("-o")) {
         words.insert(1, "ssh".into());
     }
-    dispatch::run(
-        attributes::parse(words).and_then(|matches| grammar::interpret(&matches)).unwrap_or_else(|error| error.exit()),
-    )
+    let parsed = attributes::parse(words).and_then(|matches| grammar::interpret(&matches));
+    dispatch::run(parsed.unwrap_or_else(|error| error.exit()), run_node_command)
 }
 
 /// The definition of all commands and flags, from which the reference page is generated.

@@ -6,7 +6,6 @@
 use super::context::{self, Context};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use blixard_cluster::ca;
 use blixard_ninep::identity::Identity;
 use blixard_text::time::rfc3339;
 use blixard_text::{hex, name};
@@ -14,7 +13,7 @@ use blixard_util::atomic_file;
 use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use reqwest::Url;
+use rcgen::{CertificateParams, KeyPair};
 use sha2::{Digest, Sha256};
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -35,8 +34,8 @@ const LAST_PAGE: &str = "HTTP/1.0 200 OK\r\nContent-Type: text/plain\r\n\r\nYou 
 #[derive(Debug, Args)]
 pub(super) struct LoginArgs {
     /// The dashboard, as in a browser: admin.example.org, alpha:5680 or a URL
-    #[arg(value_parser = parse_url)]
-    host: Url,
+    #[arg(value_parser = parse_address)]
+    host: Dashboard,
     /// The name of the context to save and select; default: the host's
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
@@ -45,22 +44,41 @@ pub(super) struct LoginArgs {
     paste: bool,
 }
 
-fn parse_url(text: &str) -> Result<Url, String> {
-    let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("https://{text}")) };
-    match url {
-        Ok(url) if matches!(url.scheme(), "http" | "https") && !text.contains('!') => Ok(url),
-        _ => Err("give the address of the dashboard, such as admin.example.org or alpha:5680".to_owned()),
+#[derive(Debug, Clone)]
+struct Dashboard {
+    /// The scheme, the host and the port.
+    origin: String,
+    host: String,
+}
+
+fn parse_address(text: &str) -> Result<Dashboard, &'static str> {
+    const EXPECTED: &str = "give the address of the dashboard, such as admin.example.org or alpha:5680";
+    let text = text.trim().to_lowercase();
+    let (scheme, rest) = text.split_once("://").unwrap_or(("https", &text));
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let host_and_port = authority.rsplit('@').next().unwrap_or_default();
+    let host = match host_and_port.rsplit_once(':') {
+        // The colons are those of an IPv6 address.
+        Some(_) if host_and_port.ends_with(']') => host_and_port,
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        Some(_) => return Err(EXPECTED),
+        None => host_and_port,
+    };
+    let is_host = !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-._[:]".contains(c));
+    if !is_host || !matches!(scheme, "http" | "https") {
+        return Err(EXPECTED);
     }
+    Ok(Dashboard { origin: format!("{scheme}://{host_and_port}"), host: host.to_owned() })
 }
 
 /// Returns the text to print.
 pub(super) async fn run(args: &LoginArgs) -> io::Result<String> {
-    let name = args.context.as_deref().or(args.host.host_str()).unwrap_or_default();
+    let name = args.context.as_deref().unwrap_or(&args.host.host);
     let path = Identity::config_dir().join(format!("login-{name}.pem"));
     let usable = name::check(name).map_err(|refusal| refusal.message).and_then(|()| context::check_free(name, &path));
     usable.map_err(|reason| io::Error::other(format!("{reason}; give another name with --context")))?;
 
-    let (key, request) = ca::create_signing_request("login").map_err(io::Error::other)?;
+    let (key, request) = signing_request().map_err(io::Error::other)?;
     let code = timeout(LOGIN_TIMEOUT, await_code(args, &request)).await;
     let code = code.map_err(|_| io::Error::other("the login was not completed within ten minutes"))??;
     let invalid = || io::Error::other("invalid code: paste all of what the browser shows for this login");
@@ -74,13 +92,20 @@ pub(super) async fn run(args: &LoginArgs) -> io::Result<String> {
     Ok(format!("logged in as {} until {}\n{selected}", certificate.name, rfc3339(certificate.expires_ms)))
 }
 
+/// A new key and its request, both in PEM. The cluster takes only the public key from it.
+fn signing_request() -> Result<(String, String), rcgen::Error> {
+    let key = KeyPair::generate()?;
+    let request = CertificateParams::default().serialize_request(&key)?;
+    Ok((key.serialize_pem(), request.pem()?))
+}
+
 /// Starts the code. Other pages cannot guess it, and so cannot pass off another cluster.
 fn tag(request: &str) -> String {
     hex(Sha256::digest(request).split_at(12).0)
 }
 
 async fn await_code(args: &LoginArgs, request: &str) -> io::Result<String> {
-    let origin = args.host.origin().ascii_serialization();
+    let origin = &args.host.origin;
     let tag = tag(request);
     let link = format!("{origin}/#identity={}&tag={tag}", URL_SAFE_NO_PAD.encode(request));
     if args.paste {
@@ -122,5 +147,27 @@ fn save_identity(path: &Path, pem: &str) -> io::Result<Identity> {
     match Identity::read(&unchecked) {
         Ok(identity) => fs::rename(&unchecked, path).map(|()| identity),
         Err(error) => fs::remove_file(&unchecked).and(Err(io::Error::other(error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_read_as_a_browser_reads_it() {
+        for (text, origin, host) in [
+            ("Admin.example.org", "https://admin.example.org", "admin.example.org"),
+            ("alpha:5680/#vms", "https://alpha:5680", "alpha"),
+            ("HTTP://ann@127.0.0.1:80?a=b", "http://127.0.0.1:80", "127.0.0.1"),
+            ("[::1]", "https://[::1]", "[::1]"),
+            ("[::1]:5680", "https://[::1]:5680", "[::1]"),
+        ] {
+            let dashboard = parse_address(text).unwrap();
+            assert_eq!([dashboard.origin, dashboard.host], [origin, host]);
+        }
+        for text in ["", "tls!alpha!5640", "ftp://alpha", "alpha:x", "alpha:65536", "a b", "https://"] {
+            assert!(parse_address(text).is_err(), "{text}");
+        }
     }
 }

@@ -134,7 +134,7 @@ fn read_value(name: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
 
 /// Fails if another node would export the current key and this one would not. The result is a warning otherwise, so
 /// that the keys of a cluster that is down can still be saved.
-pub(super) async fn check_export(
+pub async fn check_export(
     connect: impl Future<Output = Result<Cluster, Failure>>,
     has_key: impl Fn(&str) -> bool,
 ) -> Result<Option<String>, String> {

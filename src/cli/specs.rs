@@ -67,7 +67,7 @@ pub(super) async fn export(client: &Cluster, names: &[String]) -> Result<(), Fai
 fn describes(line: &str, object: &str) -> bool {
     let Some((noun, rest)) = line.split_once(" name=") else { return false };
     let (kind, name) = object.split_once('/').unwrap_or((noun, object));
-    rest.split(' ').next() == Some(name) && crate::kind::named(kind).is_some_and(|kind| kind.facts.noun == noun)
+    rest.split(' ').next() == Some(name) && blixard_command::kind::named(kind).is_some_and(|kind| kind.noun == noun)
 }
 
 impl SpecFile {

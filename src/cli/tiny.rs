@@ -68,7 +68,8 @@ fn local_images_dir<'s>(local: &'s NodeLocal, node: &str) -> Result<&'s Path, Fa
     let images = local.images_directory.as_deref().ok_or_else(|| {
         failure(format!("node '{node}' hides its images directory; run this as its user, or upgrade it"))
     })?;
-    let boot_id = fs::read_to_string(BOOT_ID).map_err(in_file(Path::new(BOOT_ID)))?;
+    // A system without this file is no node's host.
+    let boot_id = fs::read_to_string(BOOT_ID).unwrap_or_default();
     if local.boot_id.as_deref() != Some(boot_id.trim()) {
         return Err(failure(format!("it is built on each node's own host; run this command on the host of '{node}'")));
     }

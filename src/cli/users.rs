@@ -26,9 +26,9 @@ pub(super) enum UsersCommand {
 
 /// The arguments of `blixard users add`.
 #[derive(Debug, Args)]
-pub(super) struct AddArgs {
+pub struct AddArgs {
     /// The user's name
-    pub(super) name: String,
+    pub name: String,
     /// The user's role
     #[arg(long, default_value = "viewer", value_parser = ["viewer", "operator", "admin"])]
     role: String,
@@ -40,10 +40,10 @@ pub(super) struct AddArgs {
     out: Option<PathBuf>,
     /// The identity's validity in days; default: 365
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3650))]
-    pub(super) days: Option<u64>,
+    pub days: Option<u64>,
     /// The node's data directory, which has the CA; default: as configured, else /var/lib/blixard
     #[arg(long, value_name = "DIR")]
-    pub(super) data: Option<String>,
+    pub data: Option<String>,
     /// Further attributes; `blixard cat users/new` lists them
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
@@ -56,7 +56,7 @@ fn path_of(user: &str) -> Result<String, Failure> {
 
 /// The identity comes first, because it grants nothing without the user and can be undone by deleting its file.
 /// `issue` returns it in PEM, given the fingerprint of the cluster's CA.
-pub(super) async fn add(
+pub async fn add(
     client: &Cluster,
     args: &AddArgs,
     issue: impl FnOnce(&AddArgs, Option<&str>) -> Result<String, String>,

@@ -1,6 +1,7 @@
 //! The connection to a cluster, and requests by path.
 
 use crate::file::File;
+use crate::internal::quote_attribute;
 use crate::{Call, Error, Events, Vm, call, listing, view};
 use blixard_api::lines;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
@@ -120,6 +121,16 @@ impl Cluster {
         map: impl FnMut(O) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
         listing::filter_map(&File::open(self, &format!("{kind}/json"), open::READ_ONLY).await?, map).await
+    }
+
+    /// The numbers or names of the objects that meet conditions such as `state=running`.
+    pub async fn select(&self, kind: &str, conditions: &[String]) -> Result<Vec<String>, Error> {
+        let mut line = kind.to_owned();
+        for condition in conditions {
+            line += &format!(" {}", quote_attribute(condition));
+        }
+        let entries = File::open(self, "select", open::READ_WRITE).await?.request(&line).await?;
+        Ok(entries.lines().map(str::to_owned).collect())
     }
 
     /// Reads a file of `key value` lines.

@@ -14,80 +14,12 @@ use blixard_ninep::identity::{Identity, IdentityError};
 use blixard_peers::host_and_port;
 use blixard_peers::rpc::{JoinGrant, PeerRequest, PeerResponse, SECRET_BYTES, call_join};
 use blixard_text::{Code, Refusal};
-use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
 /// Identifies a token and its format version.
 const TOKEN_PREFIX: &str = "blixard1.";
-
-/// Options for the first node of a cluster.
-#[derive(Debug, Clone, Args)]
-pub struct InitArgs {
-    /// The node's configuration file; default: /etc/blixard.toml if it exists
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// The data directory; default: as configured, else /var/lib/blixard
-    #[arg(long, value_name = "DIR")]
-    pub data: Option<String>,
-    /// The node's name; default: as configured, else the host name
-    #[arg(long, value_name = "NODE")]
-    pub node: Option<String>,
-    /// The name or address at which other nodes reach this one, such as alpha or 10.0.0.1!5640; without it, no node can
-    /// join
-    #[arg(long, value_name = "HOST[!PORT]")]
-    pub advertise: Option<String>,
-}
-
-/// The arguments of `blixard cluster join`.
-#[derive(Debug, Clone, Args)]
-pub struct JoinArgs {
-    /// From 'blixard cluster invite'. Use '-' to read it from stdin, which hides it from other local users
-    pub token: String,
-    /// The name or address at which other nodes reach this one, such as beta or 10.0.0.2!5640
-    #[arg(long, value_name = "HOST[!PORT]")]
-    pub advertise: String,
-    /// The node's configuration file; default: /etc/blixard.toml if it exists
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// The data directory; default: as configured, else /var/lib/blixard
-    #[arg(long, value_name = "DIR")]
-    pub data: Option<String>,
-    /// The tree's mount point, which is checked first; default: as configured, else /n/blixard
-    #[arg(long, value_name = "DIR")]
-    pub mount: Option<String>,
-    /// The node's name; default: as configured, else the host name
-    #[arg(long, visible_alias = "name", value_name = "NODE")]
-    pub node: Option<String>,
-}
-
-/// The subcommands of `blixard cluster`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum ClusterCommand {
-    /// Create a cluster with this host as its first node
-    Init {
-        /// The cluster's name
-        name: String,
-        /// Options for the first node
-        #[command(flatten)]
-        first: InitArgs,
-    },
-    /// Print a single-use join token; on the new host, run blixard cluster join TOKEN --advertise HOST
-    Invite {
-        /// The new node's role: voter, learner or worker
-        #[arg(long, default_value = "voter")]
-        role: String,
-        /// How long the token is valid
-        #[arg(long, default_value = "1h")]
-        expires: String,
-    },
-    /// Make this host a node of an existing cluster; start the node afterwards
-    Join(JoinArgs),
-    /// Export or rotate the cluster key, which encrypts secrets
-    #[command(subcommand)]
-    Key(super::key::KeyCommand),
-}
 
 /// The failure to create or join a cluster.
 #[derive(Debug, thiserror::Error)]

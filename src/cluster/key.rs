@@ -3,28 +3,11 @@
 use blixard_engine::keyring::{KeyFileError, KeyRing};
 use blixard_engine_agent::envelope;
 use blixard_engine_state::State;
-use clap::Subcommand;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-
-/// The subcommands of `blixard cluster key`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum KeyCommand {
-    /// Print this node's cluster keys, which 'blixard restore --key' needs to open the secrets in a backup
-    Export {
-        /// Write them to this new file, with mode 0600
-        #[arg(long, value_name = "FILE")]
-        out: Option<PathBuf>,
-        /// The node's data directory; default: as configured, else /var/lib/blixard
-        #[arg(long, value_name = "DIR")]
-        data: Option<String>,
-    },
-    /// Create a new cluster key, and wait until every secret has moved to it
-    Rotate,
-}
+use std::path::Path;
 
 /// Reads the keys of a node, which must have at least one.
 pub fn node_keys(data_dir: &Path) -> Result<KeyRing, String> {

@@ -1,9 +1,10 @@
-//! What the command line and backups share: their failures, and output for a terminal.
+//! What the command line and backups share: their failures, the kinds of object, and output for a terminal.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod env_file;
 pub mod failure;
+pub mod kind;
 pub mod output;
 pub mod progress;
 pub mod text;

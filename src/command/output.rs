@@ -6,6 +6,7 @@ use futures::future::pending;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::process::ExitCode;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 use tracing_subscriber::EnvFilter;
@@ -27,6 +28,22 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
 pub fn print_array(values: &[impl ToString]) -> Result<(), Failure> {
     let lines: Vec<String> = values.iter().map(ToString::to_string).collect();
     print(format!("[{}]\n", lines.join(",\n")).as_bytes())
+}
+
+/// Ends a command: prints its error, if it has one.
+pub fn exit_code(result: Result<(), String>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            print_error(message);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Like [`exit_code`], for a command whose result is a text to print.
+pub fn report(result: Result<String, String>) -> ExitCode {
+    exit_code(result.and_then(|text| io::stdout().write_all(text.as_bytes()).map_err(|error| error.to_string())))
 }
 
 pub fn print_error(text: impl Display) {

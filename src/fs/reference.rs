@@ -4,7 +4,6 @@ use super::access::privacy::Clearance;
 use super::core::qid::kind;
 use super::core::table::{Directory, FileContent, FileDef};
 pub use super::kind_doc::{KindDoc, VerbDoc};
-pub use super::select::filter::Filter;
 use super::{jobs, nodes, root, vms};
 pub use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Permission, State};

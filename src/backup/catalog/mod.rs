@@ -16,19 +16,19 @@ const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 /// A VM with its first disk, or a volume, in one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct SavedDisk {
-    pub(super) identity: Identity,
+pub struct SavedDisk {
+    pub identity: Identity,
     /// Its name at the time: `web` or `volume_data`.
-    pub(super) subject: String,
-    pub(super) backup: String,
+    pub subject: String,
+    pub backup: String,
     /// Its place among the manifest's volumes.
-    pub(super) volume: Option<usize>,
+    pub volume: Option<usize>,
     /// False for a VM without a first disk.
-    pub(super) has_data: bool,
-    pub(super) created_ms: u64,
-    pub(super) rank: u64,
-    pub(super) plan: Option<String>,
-    pub(super) is_extra: bool,
+    pub has_data: bool,
+    pub created_ms: u64,
+    pub rank: u64,
+    pub plan: Option<String>,
+    pub is_extra: bool,
     has_order: bool,
     /// The identity of the backup's VM.
     vm: Option<String>,
@@ -70,7 +70,7 @@ impl SavedDisk {
     }
 
     /// What `--backup` takes for it. For a volume in a VM's backup, no file has this name.
-    pub(super) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         format!("{}@{}", self.subject, time_of(&self.backup))
     }
 
@@ -81,7 +81,7 @@ impl SavedDisk {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ChoiceError {
+pub enum ChoiceError {
     #[error("the backup '{}' was not found; --list shows them, and volume_NAME selects a volume", shown(.0))]
     NotFound(String),
     #[error("the directory has no backup that records it; try --backup NAME --replace")]
@@ -104,16 +104,16 @@ impl From<ChoiceError> for Failure {
     }
 }
 
-pub(super) struct Catalog {
+pub struct Catalog {
     /// Each is oldest first.
     pub(super) histories: BTreeMap<Identity, Vec<SavedDisk>>,
     /// What is wrong with each manifest that cannot be read.
-    pub(super) unreadable: BTreeMap<String, String>,
-    pub(super) cluster: Inventory,
+    pub unreadable: BTreeMap<String, String>,
+    pub cluster: Inventory,
 }
 
 impl Catalog {
-    pub(super) fn read(store: &Store, cluster: Inventory) -> Result<Catalog, Failure> {
+    pub fn read(store: &Store, cluster: Inventory) -> Result<Catalog, Failure> {
         let mut disks = Vec::new();
         let mut unreadable = BTreeMap::new();
         for backup in store.backups()? {
@@ -132,7 +132,7 @@ impl Catalog {
     }
 
     /// Hides all but the plans' backups of one user's disks.
-    pub(super) fn restrict(&mut self, plan: &str, user: &str) {
+    pub fn restrict(&mut self, plan: &str, user: &str) {
         let foreign = Vec::from_iter(self.histories.keys().filter(|disk| self.owner(disk) != Some(user)).cloned());
         for disk in foreign {
             self.histories.remove(&disk);
@@ -148,11 +148,11 @@ impl Catalog {
         self.unreadable.retain(|backup, _| subjects.contains(subject_of(backup)));
     }
 
-    pub(super) fn disks(&self) -> impl Iterator<Item = &SavedDisk> {
+    pub fn disks(&self) -> impl Iterator<Item = &SavedDisk> {
         self.histories.values().flatten()
     }
 
-    pub(super) fn history(&self, disk: &Identity) -> &[SavedDisk] {
+    pub fn history(&self, disk: &Identity) -> &[SavedDisk] {
         self.histories.get(disk).map_or(&[], Vec::as_slice)
     }
 
@@ -161,7 +161,7 @@ impl Catalog {
     }
 
     /// Its present owner, or its last one if it has been deleted.
-    pub(super) fn owner(&self, disk: &Identity) -> Option<&str> {
+    pub fn owner(&self, disk: &Identity) -> Option<&str> {
         if let Identity::Unknown { .. } = disk
             && let Some(vm) = &self.history(disk).last()?.vm
             && let Some(owner) = self.cluster.owner(&Identity::Vm(vm.clone()))
@@ -173,7 +173,7 @@ impl Catalog {
     }
 
     /// `which` is a backup, or the name of a disk for its newest one. It can be left out if all have the same name.
-    pub(super) fn select(&self, which: Option<&str>) -> Result<&SavedDisk, ChoiceError> {
+    pub fn select(&self, which: Option<&str>) -> Result<&SavedDisk, ChoiceError> {
         let which = which.map_or_else(|| self.only_subject(), Ok)?;
         if let Some(exact) = self.disks().find(|disk| disk.name() == which) {
             return Ok(exact);
@@ -199,7 +199,7 @@ impl Catalog {
     }
 
     /// The newest backup of this very disk. Fails if another one may be newer.
-    pub(super) fn newest(&self, disk: &Identity) -> Result<&SavedDisk, ChoiceError> {
+    pub fn newest(&self, disk: &Identity) -> Result<&SavedDisk, ChoiceError> {
         let has_data = self.has_data_of(disk);
         let newest = newest_of(self.history(disk).iter().filter(|saved| saved.has_data == has_data))?;
         let newest = newest.ok_or(ChoiceError::NeverSaved)?;

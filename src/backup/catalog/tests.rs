@@ -5,7 +5,6 @@ use crate::manifest::{Disk, SavedVolume, Volume, backup_name};
 use crate::prune;
 use crate::retention::Retention;
 use crate::store::{IfLocked, MANIFESTS};
-use blixard_engine_state::backup::PlanSpec;
 use blixard_text::time::rfc3339;
 
 const DAY_MS: u64 = 86_400_000;
@@ -48,9 +47,9 @@ impl Directory {
     }
 
     fn expired(&self) -> Vec<String> {
-        let retention = Retention::of(&PlanSpec { keep_last: 1, keep_zone: "UTC".to_owned(), ..PlanSpec::default() });
+        let retention = Retention { last: 1, ..Retention::FOR_EXTRAS };
         let catalog = self.catalog();
-        prune::expired(&self.store(), &catalog, Some("plan"), &retention.unwrap()).unwrap()
+        prune::expired(&self.store(), &catalog, Some("plan"), &retention).unwrap()
     }
 }
 

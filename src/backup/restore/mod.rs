@@ -35,13 +35,7 @@ impl RestoreVm {
         if self.list { list(store, &catalog, true) } else { check(store, &catalog, self.backup.as_deref()) }
     }
 
-    pub(super) fn of(
-        backup: String,
-        name: Option<String>,
-        replace: bool,
-        trial: bool,
-        attrs: Vec<String>,
-    ) -> RestoreVm {
+    pub fn of(backup: String, name: Option<String>, replace: bool, trial: bool, attrs: Vec<String>) -> RestoreVm {
         RestoreVm { backup: Some(backup), name, replace, trial, attrs, ..RestoreVm::default() }
     }
 
@@ -80,7 +74,7 @@ pub async fn run(client: &Cluster, arguments: &RestoreVm) -> Result<(), Failure>
 }
 
 /// Restores what `--backup` selects.
-pub(super) async fn restore_selected(
+pub async fn restore_selected(
     client: &Cluster,
     store: &Store,
     mut catalog: Catalog,

@@ -5,7 +5,7 @@ use crate::manifest::Manifest;
 use crate::{note, read_if_exists};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
-use blixard_engine_state::backup::{is_dropped_by_restore, is_dropped_by_trial};
+use blixard_command::kind;
 use blixard_text::{attrs, name};
 use serde::de::IgnoredAny;
 
@@ -62,7 +62,8 @@ impl RestoreSpec {
         arguments: &RestoreVm,
         manifest: &Manifest,
     ) -> Result<(), Failure> {
-        self.saved.retain(|(key, _)| !is_dropped_by_trial(key));
+        let dropped = &kind::vms()?.dropped_by_trial;
+        self.saved.retain(|(key, _)| !dropped.contains(key));
         let is_saved = |mount: &str| {
             manifest.volumes.iter().any(|volume| mount.split(':').next() == Some(&volume.settings.serial))
         };
@@ -99,7 +100,8 @@ impl RestoreSpec {
 
     /// Leaves out the saved attributes that no restored VM inherits, and those that name a missing object.
     pub(super) async fn drop_unusable(&mut self, client: &Cluster) -> Result<(), Failure> {
-        for (key, value) in self.saved.extract_if(.., |(key, _)| is_dropped_by_restore(key)) {
+        let dropped = &kind::vms()?.dropped_by_restore;
+        for (key, value) in self.saved.extract_if(.., |(key, _)| dropped.contains(key)) {
             let was_off = matches!(&*value, "no" | "0s");
             if !was_off {
                 note(format!("{key}={value} is left out; give it to have it again"));

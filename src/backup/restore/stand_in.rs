@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use blixard_client::{Cluster, view};
-use blixard_engine_state::backup::RESTORED_CONTAINER;
 use blixard_text::chunk_request::CHUNK_BYTES;
 
+use crate::RESTORED_CONTAINER;
 use crate::qcow2::Layout;
 use crate::upload::Upload;
 use blixard_command::failure::Failure;

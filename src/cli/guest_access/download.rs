@@ -113,9 +113,7 @@ impl Header {
 
 impl Staging {
     fn create(target: PathBuf) -> io::Result<Staging> {
-        let mut random = [0; 8];
-        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-        let name = format!(".blixard-cp.{:016x}", u64::from_ne_bytes(random));
+        let name = format!(".blixard-cp.{}", blixard_text::hex(blixard_util::random::bytes::<8>()?));
         // A directory may be a mount point, or have a parent that is not writable.
         let is_directory = fs::symlink_metadata(&target).is_ok_and(|target| target.is_dir());
         let directory = if is_directory { target.join(name) } else { target.with_file_name(name) };

@@ -2,11 +2,11 @@
 
 use super::DOMAIN;
 use super::ssh::{options, shell_line};
-use crate::kind::Filter;
-use crate::objects::read::bad_condition;
+use crate::objects::read::select;
 use crate::vms::group::is_usable;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_command::kind;
 use blixard_command::output::print;
 use clap::Args;
 use serde::Deserialize;
@@ -39,15 +39,12 @@ impl Inventory {
         if !self.all && !conditions.iter().any(|condition| condition.starts_with("owner=")) {
             conditions.push(format!("owner={}", me.user));
         }
-        let mut filter = Filter::parse(crate::kind::vms()?, &conditions).map_err(bad_condition)?;
-        // A condition may name a key that the view lacks.
-        let host = |json: Value| {
-            let vm = view::Vm::deserialize(&json).ok().filter(|vm| is_usable(vm, &me))?;
+        let host = |json: &Value| {
+            let vm = view::Vm::deserialize(json).ok().filter(|vm| is_usable(vm, &me))?;
             let groups = Vec::from_iter(vm.spec.tags().into_iter().map(group_name));
-            filter.matches(&json).then(|| (vm.label(), groups, variables(program, &vm)))
+            Some((vm.label(), groups, variables(program, &vm)))
         };
-        let vms = client.filter_map("vms", host).await?;
-        filter.finish().map_err(bad_condition)?;
+        let vms = select(client, kind::vms()?, &conditions, host).await?;
         let mut taken = BTreeSet::from_iter(vms.iter().map(|(name, ..)| name.clone()));
         let mut groups =
             BTreeMap::from_iter(vms.iter().flat_map(|(_, groups, _)| groups).map(|name| (name.clone(), Vec::new())));

@@ -2,6 +2,7 @@
 
 mod console;
 mod copy;
+#[cfg(target_os = "linux")]
 mod cpu;
 mod dial;
 mod download;
@@ -10,6 +11,7 @@ mod exportfs;
 mod inventory;
 mod merge;
 mod paths;
+#[cfg(target_os = "linux")]
 mod share;
 mod ssh;
 mod ssh_line;
@@ -20,14 +22,13 @@ mod vnc;
 
 pub(super) use console::{Console, OpenConsole, console};
 pub(super) use copy::{Cp, copy};
-pub(super) use cpu::Cpu;
 pub(super) use dial::{DialArgs, Forward};
 pub(super) use exec::{Exec, exec};
-pub(super) use exportfs::{Exportfs, is_export};
+pub(super) use exportfs::Exportfs;
 pub(super) use inventory::Inventory;
-pub(super) use share::Share;
-pub(super) use share::holder;
 pub(super) use ssh::Ssh;
+#[cfg(target_os = "linux")]
+pub(super) use {cpu::Cpu, exportfs::is_export, share::Share, share::holder};
 
 use blixard_client::internal::SessionFile;
 use blixard_client::{Cluster, view};

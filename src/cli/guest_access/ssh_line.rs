@@ -2,9 +2,9 @@
 
 use blixard_command::failure::Failure;
 use blixard_text::kv;
-use rustix::fs::{MemfdFlags, memfd_create};
-use std::fs::File;
 use std::io::{self, Write};
+use std::process::Stdio;
+use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 const OPTIONS_WITH_VALUES: &str = "BbcDEeFIiJLlmOoPpQRSWw";
@@ -100,16 +100,16 @@ impl<'a> SshLine<'a> {
             Some(path) => std::fs::read(path).map_err(|error| Failure::LocalFile { path: path.into(), error })?,
         };
         let defaults = format!("\nMatch final all\nUser {NO_USER}\nStrictHostKeyChecking accept-new\n");
-        let ask = async {
-            let mut ssh = Command::new("ssh");
-            ssh.args(self.words()).args(["-G", "-F", "/dev/stdin", "--", host]).args(self.command);
-            // Not a pipe, because ssh reads its configuration twice.
-            let mut file = File::from(memfd_create("ssh_config", MemfdFlags::CLOEXEC)?);
-            file.write_all(&[configuration, defaults.into()].concat())?;
-            // If ssh refuses its options, the real run says so.
-            ssh.stdin(file).output().await
-        };
-        let output = ask.await.map_err(|error| cannot_run(&error))?;
+        // Not a pipe, because ssh reads its configuration twice. In a container, /tmp may be read-only.
+        let unwritable = |error| Failure::LocalFile { path: std::env::temp_dir(), error };
+        let mut file = NamedTempFile::new()
+            .or_else(|error| NamedTempFile::new_in("/dev/shm").or(Err(error)))
+            .map_err(unwritable)?;
+        file.write_all(&[configuration, defaults.into()].concat()).map_err(unwritable)?;
+        let mut ssh = Command::new("ssh");
+        ssh.args(self.words()).args(["-G", "-F"]).arg(file.path()).args(["--", host]).args(self.command);
+        // If ssh refuses its options, the real run says so.
+        let output = ssh.stdin(Stdio::null()).output().await.map_err(|error| cannot_run(&error))?;
         let text = String::from_utf8_lossy(&output.stdout);
         Ok(Settings {
             has_user: kv::value(&text, "user").is_some_and(|user| user != NO_USER),

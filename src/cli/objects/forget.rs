@@ -1,8 +1,8 @@
 //! Names what the verb `forget` of a node or a storage gives up.
 
-use crate::kind::Kind;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
 use blixard_command::output::{confirm, print_error};
 use std::io::{self, IsTerminal};
 
@@ -46,7 +46,7 @@ pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], ha
         line("VMs that may start elsewhere, and so must no longer run there", others),
     ]
     .concat();
-    let subject = format!("{} {}", kind.facts.noun, names.join(" "));
+    let subject = format!("{} {}", kind.noun, names.join(" "));
     if !has_agreed && io::stdin().is_terminal() {
         return confirm(&format!("This cannot be undone.{losses}\nForget {subject}?"));
     }

@@ -1,9 +1,9 @@
 //! `node hostdevs`, and what a drain says about VMs that have a hostdev.
 
 use super::read::find;
-use crate::kind::Kind;
 use blixard_client::{Call, Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
 use blixard_command::output::warn;
 use blixard_command::text::cat;
 use clap::Args;

@@ -6,10 +6,10 @@ pub(crate) mod read;
 mod recover;
 pub(crate) mod write;
 
-use crate::kind::Kind;
-use crate::kind::VerbDoc;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
+use blixard_command::kind::VerbDoc;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hostdevs::Inventory;
 use read::{List, Show};
@@ -45,7 +45,7 @@ fn has_verb(kind: &Kind, name: &str) -> bool {
 
 /// The subcommands of a kind.
 pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
-    let list = List::augment_args(Command::new("list")).about(format!("List the {}s", kind.facts.noun));
+    let list = List::augment_args(Command::new("list")).about(format!("List the {}s", kind.noun));
     let show = Show::augment_args(Command::new("show")).about("Print the status of one");
     let create = kind.has_new.then(|| Create::augment_args(Command::new("create")).about("Create one"));
     let mut commands = Vec::from_iter([list, show].into_iter().chain(create));
@@ -57,16 +57,16 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
 }
 
 fn verb_command(kind: &Kind, verb: &VerbDoc) -> Command {
-    let command = if delete_verb(kind) == Some(verb.name) {
+    let command = if delete_verb(kind) == Some(&verb.name) {
         let command = Delete::augment_args(Command::new("delete"));
         // A hostdev's `remove` is another verb.
         if verb.name == "delete" && has_verb(kind, "remove") { command } else { command.alias("remove") }
     } else if verb.name == "recover" {
         Recover::augment_args(Command::new("recover"))
     } else {
-        Verb::augment_args(Command::new(verb.name))
+        Verb::augment_args(Command::new(&verb.name))
             .mut_arg("wait", |arg| arg.hide(!kind.has_wait))
-            .mut_arg("yes", |arg| arg.hide(!forget::gives_up_disks(kind, verb.name)))
+            .mut_arg("yes", |arg| arg.hide(!forget::gives_up_disks(kind, &verb.name)))
     };
     let (first, rest) = verb.help.split_at_checked(1).unwrap_or_default();
     command.about(first.to_uppercase() + rest)

@@ -1,13 +1,11 @@
 //! Finds, lists and shows objects.
 
-use crate::kind::Filter;
-use crate::kind::Kind;
 use crate::readable::{self, Rounder};
-use blixard_client::Cluster;
+use blixard_client::{Cluster, Code, Error};
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
 use blixard_command::output::print_array;
 use blixard_command::text::{cat, parse_vm};
-use blixard_text::Refusal;
 use clap::Args;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -78,7 +76,7 @@ pub(super) async fn find(client: &Cluster, kind: &Kind, name: &str) -> Result<Fo
 
 pub(crate) async fn read_one<T: DeserializeOwned>(client: &Cluster, kind: &Kind, name: &str) -> Result<T, Failure> {
     let name = parse_vm(name).map_err(|refusal| Failure::Object(refusal.message))?;
-    let noun = kind.facts.noun;
+    let noun = &kind.noun;
     let missing =
         || Failure::Object(format!("{} '{name}' was not found: see 'blixard {noun} list'", noun.replace("vm", "VM")));
     client.find(&format!("{}/{name}", kind.directory)).await?.ok_or_else(missing)
@@ -132,13 +130,31 @@ impl List {
         map: impl Fn(&Value) -> T,
     ) -> Result<Vec<T>, Failure> {
         let conditions = Vec::from_iter(self.tag.iter().map(|tag| format!("tag={tag}")).chain(self.conditions.clone()));
-        let mut filter = Filter::parse(kind, &conditions).map_err(bad_condition)?;
-        let selected =
-            client.filter_map(&kind.directory, |object| filter.matches(&object).then(|| map(&object))).await?;
-        filter.finish().map(|()| selected).map_err(bad_condition)
+        select(client, kind, &conditions, |object| Some(map(object))).await
     }
 }
 
-pub(crate) fn bad_condition(refusal: Refusal) -> Failure {
-    Failure::Object(refusal.message)
+/// Maps the objects that meet the conditions. The node decides which do, because only it can parse every attribute.
+pub(crate) async fn select<T>(
+    client: &Cluster,
+    kind: &Kind,
+    conditions: &[String],
+    map: impl Fn(&Value) -> Option<T>,
+) -> Result<Vec<T>, Failure> {
+    if conditions.is_empty() {
+        return Ok(client.filter_map(&kind.directory, |object| map(&object)).await?);
+    }
+    let entries = match client.select(&kind.directory, conditions).await {
+        Ok(entries) => BTreeSet::from_iter(entries),
+        Err(Error::Refused { code: Code::Invalid, message: Some(message), .. }) => {
+            return Err(Failure::Object(message));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let map_if_selected = |object: Value| {
+        let names = Names::deserialize(&object).unwrap_or_default();
+        let entry = if kind.is_numbered { names.number() } else { names.name };
+        if entries.contains(&entry?) { map(&object) } else { None }
+    };
+    Ok(client.filter_map(&kind.directory, map_if_selected).await?)
 }

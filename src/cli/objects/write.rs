@@ -3,10 +3,10 @@
 use super::read::{Found, find_all, read_one};
 use super::{forget, hostdevs};
 use crate::files::{WaitFile, WaitTimeout};
-use crate::kind::Kind;
 use blixard_client::internal::line;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
 use blixard_command::output::{confirm, print, print_error, warn};
 use blixard_command::progress::with_spinner;
 use blixard_command::warnings;
@@ -59,11 +59,11 @@ impl Create {
     pub(super) async fn run(&self, client: &Cluster, kind: &Kind) -> Result<(), Failure> {
         let mut words = crate::local_files::in_words(&self.attrs)?;
         if let Some(name) = words.first_mut().filter(|word| !word.contains('=')) {
-            let has = |key: &str| kind.attributes().iter().any(|doc| doc.name == key);
+            let has = |key: &str| kind.attributes.iter().any(|doc| doc.name == key);
             name.insert_str(0, if has("cmd") && !has("name") { "cmd=" } else { "name=" });
         }
         // A job would wait for its input.
-        if kind.attributes().iter().any(|doc| doc.name == "in") && !words.iter().any(|word| word.starts_with("in=")) {
+        if kind.attributes.iter().any(|doc| doc.name == "in") && !words.iter().any(|word| word.starts_with("in=")) {
             words.push("in=none".to_owned());
         }
         let number = warnings::create(client, &kind.directory, &line("", &words)).await?;
@@ -79,7 +79,7 @@ impl Create {
 impl Delete {
     pub(super) async fn run(&self, client: &Cluster, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
         let all = find_all(client, kind, &self.objects).await?;
-        if let Some(loss) = kind.facts.loss.filter(|_| !self.yes) {
+        if let Some(loss) = kind.loss.as_ref().filter(|_| !self.yes) {
             confirm_deletion(all.iter().map(|found| format!("{}, with {loss}", found.label)))?;
         }
         Ok(for_each(&all, async |found| Ok(client.call(&found.directory, verb).await.map(drop)?)).await)

@@ -1,11 +1,11 @@
 //! `blixard list`, which has other columns than the file `vms/list`.
 
-use crate::kind;
 use crate::objects::read::List;
 use crate::readable::Rounder;
 use blixard_client::Cluster;
 use blixard_client::view::ServiceState;
 use blixard_command::failure::Failure;
+use blixard_command::kind;
 use blixard_text::columns::Table;
 use blixard_text::size;
 use serde::Deserialize;

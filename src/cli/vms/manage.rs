@@ -5,15 +5,16 @@ use super::children::Children;
 use super::describe;
 use super::group::Group;
 use super::wait::{self, Deadline};
+use crate::local_files;
 use crate::objects::read::read_one;
 use crate::objects::write::{
     NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, for_each, split_operands, verb_line,
 };
-use crate::{kind, local_files};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::env_file;
 use blixard_command::failure::Failure;
+use blixard_command::kind;
 use blixard_command::output::{confirm, is_interactive, print_error, warn};
 use blixard_command::progress::with_spinner;
 use clap::Args;

@@ -83,7 +83,7 @@ pub enum VmCommand {
 pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
         VmCommand::List(list) => list::run(client, list).await.map(|()| ExitCode::SUCCESS),
-        VmCommand::Show(show) => show.run(client, crate::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Show(show) => show.run(client, blixard_command::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Set(set) => set.run(client).await,
         VmCommand::Delete(delete) => delete.run(client).await,
         VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),

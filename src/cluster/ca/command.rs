@@ -6,7 +6,6 @@ use blixard_ninep::tls::cert_info::CertPurpose;
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{columns::Table, name};
 use blixard_util::clock::system_millis;
-use clap::{Args, Subcommand};
 use serde_json::json;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -17,84 +16,24 @@ use std::path::{Path, PathBuf};
 /// issued serial numbers that start with them.
 const SERIAL_BYTES_MIN: usize = 13;
 
-/// Location of the certificate authority.
-#[derive(Debug, Clone, Args)]
-pub struct CaLocation {
-    /// The node's data directory; default: as configured, else /var/lib/blixard
-    #[arg(long, value_name = "DIR")]
-    data: Option<String>,
-}
-
-/// The subcommands of `blixard ca`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum CaCommand {
-    /// Issue a certificate for a user or for another node
-    Issue {
-        /// Location of the certificate authority
-        #[command(flatten)]
-        place: CaLocation,
-        /// The name of the user or node
-        name: String,
-        /// Issue a node certificate for this node number, as shown in nodes/list
-        #[arg(long, value_name = "NUMBER", requires = "host")]
-        node: Option<u64>,
-        /// A host name or address at which the node is reachable; may be repeated
-        #[arg(long, value_name = "HOST", requires = "node")]
-        host: Vec<String>,
-        /// Validity in days; default: 365 for a user, 3650 for a node; never beyond the CA's own
-        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
-        days: Option<u64>,
-        /// The output file, which must not exist, or '-' for standard output; default: NAME.pem
-        #[arg(long, value_name = "FILE")]
-        out: Option<PathBuf>,
-    },
-    /// List the certificates issued on this node
-    List {
-        /// Location of the certificate authority
-        #[command(flatten)]
-        place: CaLocation,
-        /// Print a JSON array
-        #[arg(long)]
-        json: bool,
-    },
-    /// Revoke one of a user's certificates, or all that this node issued, and close their connections
-    Revoke {
-        /// Location of the certificate authority
-        #[command(flatten)]
-        place: CaLocation,
-        /// The user's name
-        name: String,
-        /// The serial number, as shown by `blixard ca list`; default: all of the user's certificates
-        serial: Option<String>,
-    },
-}
-
-impl CaCommand {
-    /// The value of `--data`.
-    pub fn data(&self) -> Option<&String> {
-        let (CaCommand::Issue { place, .. } | CaCommand::List { place, .. } | CaCommand::Revoke { place, .. }) = self;
-        place.data.as_ref()
-    }
-}
-
-/// Runs a subcommand on the CA in this data directory and returns the text to print.
-pub fn run(verb: &CaCommand, data_dir: &Path) -> Result<String, CaError> {
-    match verb {
-        CaCommand::Issue { name, node, host, days, out, .. } => {
-            let authority = Authority::load(data_dir)?;
-            let subject = node.map_or(Subject::User(name), |number| Subject::Node(NamedNode { name, number }));
-            let days = days.unwrap_or(if node.is_some() { DAYS_MAX } else { USER_CERT_DAYS });
-            let identity = authority.issue(subject, host, days)?;
-            write_identity(out.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.pem"))), &identity)
-        }
-        CaCommand::List { json: false, .. } => list(data_dir),
-        CaCommand::List { json: true, .. } => list_as_json(data_dir),
-        CaCommand::Revoke { name, serial, .. } => revoke_commands(data_dir, name, serial.as_deref()),
-    }
+/// Issues an identity for a user, or with `node` for the node of that number. Returns the text to print.
+pub fn issue(
+    data_dir: &Path,
+    name: &str,
+    node: Option<u64>,
+    hosts: &[String],
+    days: Option<u64>,
+    out: Option<PathBuf>,
+) -> Result<String, CaError> {
+    let authority = Authority::load(data_dir)?;
+    let subject = node.map_or(Subject::User(name), |number| Subject::Node(NamedNode { name, number }));
+    let days = days.unwrap_or(if node.is_some() { DAYS_MAX } else { USER_CERT_DAYS });
+    let identity = authority.issue(subject, hosts, days)?;
+    write_identity(out.unwrap_or_else(|| PathBuf::from(format!("{name}.pem"))), &identity)
 }
 
 /// The lines to write to `users/NAME/ctl` to revoke the certificates.
-fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<String, CaError> {
+pub fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<String, CaError> {
     name::check(user).map_err(CaError::Name)?;
     let line = |serial: &str| format!("revoke cert={}\n", quote(serial));
     let issued = Authority::dir(data_dir).issued();
@@ -128,7 +67,7 @@ fn is_complete_serial(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-fn list(data_dir: &Path) -> Result<String, CaError> {
+pub fn list(data_dir: &Path) -> Result<String, CaError> {
     let mut table = Table::new(&["serial", "for", "name", "issued", "expires"]);
     for IssuedCert { serial, purpose, name, issued, expires, .. } in Authority::dir(data_dir).issued()? {
         table.row([serial, purpose, name, issued, expires]);
@@ -136,7 +75,7 @@ fn list(data_dir: &Path) -> Result<String, CaError> {
     Ok(table.print())
 }
 
-fn list_as_json(data_dir: &Path) -> Result<String, CaError> {
+pub fn list_as_json(data_dir: &Path) -> Result<String, CaError> {
     let object = |IssuedCert { serial, purpose, name, issued, expires, .. }: IssuedCert| {
         json!({ "serial": serial, "for": purpose, "name": name, "issued": issued, "expires": expires }).to_string()
     };

@@ -9,7 +9,7 @@ mod command;
 mod files;
 mod renewal;
 
-pub use command::{CaCommand, CaLocation, run};
+pub use command::{issue, list, list_as_json, revoke_commands};
 pub use renewal::renew_if_due;
 
 use blixard_ninep::identity::IdentityError;

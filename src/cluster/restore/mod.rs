@@ -5,7 +5,7 @@
 
 mod database;
 
-use super::bootstrap::{ClusterError, InitArgs, bootstrap_ca, check_no_cluster, hosts_of};
+use super::bootstrap::{ClusterError, bootstrap_ca, check_no_cluster, hosts_of};
 use super::ca::CaError;
 use super::key::{keys_for_restore, missing_keys_warning};
 use super::member_file;
@@ -23,7 +23,6 @@ use blixard_engine_state::{ActualState, InputPart, Role, State};
 use blixard_text::{Refusal, hex, time::rfc3339};
 use blixard_util::clock::system_millis;
 use bytes::Bytes;
-use clap::Args;
 use database::SourceDatabase;
 use rustix::fs::{Mode, OFlags};
 use sha2::{Digest, Sha256};
@@ -32,23 +31,17 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-/// The arguments of `blixard restore`.
-#[derive(Debug, Clone, Args)]
-pub struct RestoreArgs {
-    /// A backup (cat /n/blixard/backup > FILE), or the data directory of a node whose cluster is permanently lost
-    file: PathBuf,
-    /// The new node's data directory, name and address
-    #[command(flatten)]
-    first: InitArgs,
-    /// If the data directory's log or history is damaged, restore what is left. This modifies it, so keep a copy
-    #[arg(long)]
-    accept_loss: bool,
-    /// Only verify the backup and summarize its contents
-    #[arg(long, conflicts_with_all = ["node", "advertise"])]
-    check: bool,
-    /// The output of 'blixard cluster key export', which opens secrets and states; a data directory has its own key
-    #[arg(long, value_name = "FILE")]
-    key: Option<PathBuf>,
+pub struct RestoreRequest<'a> {
+    /// A backup, or the data directory of a node.
+    pub file: &'a Path,
+    /// The new node's address.
+    pub advertise: Option<&'a str>,
+    /// Restore what is left of a damaged data directory.
+    pub accept_loss: bool,
+    /// Only verify the backup.
+    pub check: bool,
+    /// A file of exported cluster keys.
+    pub key: Option<&'a Path>,
 }
 
 /// The reason that a restore failed. The messages include the remedy.
@@ -90,31 +83,31 @@ pub enum RestoreError {
 /// Restores or checks the backup, and returns the text to print. `configured` supplies the data directory and the
 /// node's name.
 pub fn run(
-    arguments: &RestoreArgs,
-    configured: impl FnOnce(&InitArgs) -> Result<(PathBuf, String), String>,
+    request: RestoreRequest<'_>,
+    configured: impl FnOnce() -> Result<(PathBuf, String), String>,
 ) -> Result<String, RestoreError> {
-    let RestoreArgs { file, first, accept_loss, check, key } = arguments;
+    let RestoreRequest { file, advertise, accept_loss, check, key } = request;
     if file.join("manifests").is_dir() {
         return Err(RestoreError::Refused(Refusal::invalid(
             "invalid source: this directory has backups of VMs; use 'blixard restore-vm', or to create a whole cluster, \
              name a file below its directory 'clusters'",
         )));
     }
-    let keys = keys_for_restore(key.as_deref(), file)?;
+    let keys = keys_for_restore(key, file)?;
     let RestoreSource { head, state, mut database, hashes, last } = match file.is_dir() {
-        true => block_on(read_data_dir(file, *accept_loss))??,
-        false => read_backup(file).map_err(|source| RestoreError::Backup { path: file.clone(), source })?,
+        true => block_on(read_data_dir(file, accept_loss))??,
+        false => read_backup(file).map_err(|source| RestoreError::Backup { path: file.to_owned(), source })?,
     };
     let warning = missing_input_warning(&state, &hashes) + &missing_keys_warning(&state, &keys);
-    if *check {
+    if check {
         let last = last.map(|(term, index)| format!(", as of Raft term {term} and entry {index}"));
         let history = database.bytes().map(|bytes| format!(", {} KiB of history", bytes.div_ceil(1024)));
         let (history, last) = (history.unwrap_or_default(), last.unwrap_or_default());
         return Ok(format!("{}{history}{last}\n{warning}", describe_backup(&head, &state)));
     }
     let refused = |message: String| RestoreError::Refused(Refusal::invalid(message));
-    let (data_dir, name) = configured(first).map_err(refused)?;
-    let address = first.advertise.as_deref().map(member_file::address).transpose().map_err(RestoreError::Refused)?;
+    let (data_dir, name) = configured().map_err(refused)?;
+    let address = advertise.map(member_file::address).transpose().map_err(RestoreError::Refused)?;
     let address = address.unwrap_or_default();
     let now_ms = system_millis().map_err(|error| refused(error.to_string()))?;
     let first = FirstNode { name: &name, address: &address, release: env!("CARGO_PKG_VERSION"), now_ms };

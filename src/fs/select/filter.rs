@@ -14,7 +14,7 @@ const SYNONYMS: [(&str, &str); 2] = [("address", "ip"), ("storage", "storage_nam
 /// The attributes that a condition may also match by a part, as in `nic=back`, or by a status of the same name.
 const MATCHED_IN_PART: [&str; 6] = ["nic", "secret", "env", "check", "ssh-key", "expires"];
 
-pub struct Filter {
+pub(super) struct Filter {
     conditions: Vec<Condition>,
     has_seen_object: bool,
 }
@@ -36,7 +36,7 @@ struct Condition {
 }
 
 impl Filter {
-    pub fn parse(kind: &KindDoc, words: &[String]) -> Result<Filter, Refusal> {
+    pub(super) fn parse(kind: &KindDoc, words: &[String]) -> Result<Filter, Refusal> {
         let mut conditions = Vec::new();
         for word in words {
             let Some((name, wanted)) = word.split_once('=') else {
@@ -48,14 +48,14 @@ impl Filter {
         Ok(Filter { conditions, has_seen_object: false })
     }
 
-    pub fn matches(&mut self, object: &Value) -> bool {
+    pub(super) fn matches(&mut self, object: &Value) -> bool {
         self.has_seen_object = true;
         // Each condition must see each object.
         self.conditions.iter_mut().fold(true, |all, condition| all & condition.holds(object))
     }
 
     /// Fails if a condition is probably mistyped.
-    pub fn finish(self) -> Result<(), Refusal> {
+    pub(super) fn finish(self) -> Result<(), Refusal> {
         for Condition { name, is_known, refusal, .. } in self.conditions {
             if let Some(refusal) = refusal {
                 return Err(refused(&name, &refusal));

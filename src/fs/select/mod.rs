@@ -1,8 +1,8 @@
-//! `/select`: the conditions of `blixard list`, for clients that have only the tree.
+//! `/select`: the objects that meet some conditions, as for `blixard list`.
 //!
 //! It reads a kind's `json` file as its caller, so a condition cannot reveal what that file hides.
 
-pub(crate) mod filter;
+mod filter;
 mod values;
 
 use crate::access::open_quota::QuotaGuard;

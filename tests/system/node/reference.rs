@@ -3,6 +3,7 @@
 
 use blixard::config::{Config, ConfigFlags};
 use blixard::engine::state::attr_table::AttributeDoc;
+use blixard::engine::state::backup::{is_dropped_by_restore, is_dropped_by_trial};
 use blixard::fs::reference::{self, FileDoc};
 use clap::{Arg, Command};
 use std::collections::BTreeMap;
@@ -36,6 +37,44 @@ fn the_reference_page_is_current() {
     let committed = std::fs::read_to_string(&path).unwrap();
     let difference = committed.lines().zip(page.lines()).find(|(committed, generated)| committed != generated);
     assert!(committed == page, "docs/reference.md is stale; run\n    {REGENERATE}\nfirst difference: {difference:#?}");
+}
+
+/// The command line reads this file, because a client does not have the tree's tables.
+#[test]
+fn the_command_lines_copy_of_the_kinds_is_current() {
+    let kinds = Vec::from_iter(reference::kinds().iter().map(kind_for_commands));
+    let generated = serde_json::to_string_pretty(&kinds).unwrap() + "\n";
+    if std::env::var_os("BLIXARD_RECORD").is_some() {
+        std::fs::write(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/command/kinds.json"), generated).unwrap();
+        return;
+    }
+    let built_in = serde_json::to_string_pretty(&*blixard_command::kind::KINDS).unwrap() + "\n";
+    let difference = built_in.lines().zip(generated.lines()).find(|(built_in, generated)| built_in != generated);
+    assert!(built_in == generated, "kinds.json is stale; run\n    {REGENERATE}\nfirst difference: {difference:#?}");
+}
+
+fn kind_for_commands(kind: &reference::KindDoc) -> blixard_command::kind::Kind {
+    let dropped = |is_dropped: fn(&str) -> bool| {
+        let names = kind.attributes().into_iter().map(|attribute| attribute.name);
+        names.filter(|name| kind.directory == "vms" && is_dropped(name)).collect()
+    };
+    let verb = |verb: &reference::VerbDoc| blixard_command::kind::VerbDoc {
+        name: verb.name.to_owned(),
+        attributes: verb.attributes.iter().map(ToString::to_string).collect(),
+        help: verb.help.to_owned(),
+    };
+    blixard_command::kind::Kind {
+        directory: kind.directory.clone(),
+        noun: kind.facts.noun.to_owned(),
+        loss: kind.facts.loss.map(str::to_owned),
+        is_numbered: kind.is_numbered,
+        has_new: kind.has_new,
+        has_wait: kind.has_wait,
+        verbs: kind.verbs.iter().map(verb).collect(),
+        attributes: kind.attributes(),
+        dropped_by_restore: dropped(is_dropped_by_restore),
+        dropped_by_trial: dropped(is_dropped_by_trial),
+    }
 }
 
 fn generate() -> String {

@@ -4,10 +4,10 @@ mod outcome;
 mod survey;
 
 use super::read::find;
-use crate::kind::Kind;
 use blixard_client::Cluster;
 use blixard_client::view::{self, NodeState, RecoveryState};
 use blixard_command::failure::Failure;
+use blixard_command::kind::Kind;
 use blixard_command::output::{confirm, print, print_array, print_error};
 use blixard_command::progress::with_spinner;
 use blixard_text::attrs::shown;

@@ -1,7 +1,7 @@
 //! Runs restic. A plan's timeout or the user's Ctrl-C is the deadline.
 
-use crate::manifest::now_ms;
 use crate::note;
+use blixard_backup::manifest::now_ms;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::operation::parse_json;
+use blixard_backup::operation::parse_json;
 use blixard_command::failure::Failure;
 
 /// With the real host name, restic would read everything again after a plan has moved.

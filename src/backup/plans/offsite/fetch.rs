@@ -4,16 +4,18 @@
 use super::COMPLETE;
 use super::access::{check_version, parse_credentials, with_older_password};
 use super::restic::Restic;
-use crate::catalog::{Catalog, ChoiceError};
-use crate::inventory::Inventory;
-use crate::manifest::{ChunkId, Manifest, now_ms, parse_ms};
 use crate::note;
-use crate::source::backups_for;
-use crate::store::{CLUSTERS, ChunkSet, IfLocked, MANIFESTS, Store, TEMPORARY, chunk_name, create_dir, file_error};
-use crate::verify::verify_cluster;
+use crate::verify_cluster;
+use blixard_backup::catalog::{Catalog, ChoiceError};
+use blixard_backup::directory::Fetch;
+use blixard_backup::inventory::Inventory;
+use blixard_backup::manifest::{ChunkId, Manifest, now_ms, parse_ms};
+use blixard_backup::source::backups_for;
+use blixard_backup::store::{
+    CLUSTERS, ChunkSet, IfLocked, MANIFESTS, Store, TEMPORARY, chunk_name, create_dir, file_error,
+};
 use blixard_command::failure::Failure;
 use blixard_command::output::{print, warn};
-use clap::Args;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
@@ -23,55 +25,40 @@ const STAGING: &str = "fetching";
 /// restic compares every file with every pattern, and the patterns must fit on its command line.
 const PATTERNS_MAX: usize = 4096;
 
-#[derive(Debug, Clone, Args)]
-pub struct Fetch {
-    /// The plan's offsite=
-    repository: String,
-    /// The directory to add them to, which is created if needed
-    dir: PathBuf,
-    /// One backup, or a VM's name or volume_NAME for its newest data; default: all, with the cluster's
-    #[arg(long, value_name = "WHICH")]
-    backup: Option<String>,
-    /// The copy, from 'restic snapshots'; default: the newest complete one
-    #[arg(long, value_name = "ID")]
-    snapshot: Option<String>,
-    /// The service's variables, as in the plan's credentials=
-    #[arg(long, value_name = "FILE")]
-    credentials: Option<PathBuf>,
+pub fn fetch(arguments: &Fetch) -> Result<(), Failure> {
+    let restic = restic_for(arguments)?;
+    let store = Store::create(&arguments.dir, IfLocked::Fail)?;
+    let snapshot = arguments.snapshot.clone().map_or_else(|| newest_copy(&restic), Ok)?;
+    let staging = store.dir.join(STAGING);
+    let _left_by_a_kill = fs::remove_dir_all(&staging);
+    let mut transfer = Transfer { restic, store, snapshot, staged: Store::open(&staging), error: None };
+    let fetched = transfer.run(arguments.backup.as_deref());
+    let _absent = fs::remove_dir_all(&staging);
+    fetched
 }
 
-impl Fetch {
-    pub(crate) fn run(&self) -> Result<(), Failure> {
-        let restic = self.restic()?;
-        let store = Store::create(&self.dir, IfLocked::Fail)?;
-        let snapshot = self.snapshot.clone().map_or_else(|| newest_copy(&restic), Ok)?;
-        let staging = store.dir.join(STAGING);
-        let _left_by_a_kill = fs::remove_dir_all(&staging);
-        let mut transfer = Transfer { restic, store, snapshot, staged: Store::open(&staging), error: None };
-        let fetched = transfer.run(self.backup.as_deref());
-        let _absent = fs::remove_dir_all(&staging);
-        fetched
+fn restic_for(arguments: &Fetch) -> Result<Restic, Failure> {
+    if std::env::vars_os().all(|(name, _)| !name.to_string_lossy().starts_with("RESTIC_PASSWORD")) {
+        return Err(Failure::InvalidArguments("set RESTIC_PASSWORD or RESTIC_PASSWORD_FILE"));
     }
-
-    fn restic(&self) -> Result<Restic, Failure> {
-        if std::env::vars_os().all(|(name, _)| !name.to_string_lossy().starts_with("RESTIC_PASSWORD")) {
-            return Err(Failure::InvalidArguments("set RESTIC_PASSWORD or RESTIC_PASSWORD_FILE"));
-        }
-        let mut restic =
-            Restic { dir: ".".into(), repository: self.repository.clone(), password: None, variables: BTreeMap::new() };
-        if let Some(path) = &self.credentials {
-            let file = parse_credentials(&fs::read_to_string(path).map_err(file_error(path))?)?;
-            file.warnings().for_each(|warning| warn(format!("{}: {warning}", path.display())));
-            restic.variables = file.variables;
-        }
-        check_version(&restic)?;
-        let text = match std::env::var_os("RESTIC_PASSWORD_FILE").map(PathBuf::from) {
-            // A pipe can be read only once.
-            Some(path) if path.is_file() => fs::read_to_string(path).unwrap_or_default(),
-            _ => String::new(),
-        };
-        Ok(with_older_password(&restic, &text).unwrap_or(restic))
+    let mut restic = Restic {
+        dir: ".".into(),
+        repository: arguments.repository.clone(),
+        password: None,
+        variables: BTreeMap::new(),
+    };
+    if let Some(path) = &arguments.credentials {
+        let file = parse_credentials(&fs::read_to_string(path).map_err(file_error(path))?)?;
+        file.warnings().for_each(|warning| warn(format!("{}: {warning}", path.display())));
+        restic.variables = file.variables;
     }
+    check_version(&restic)?;
+    let text = match std::env::var_os("RESTIC_PASSWORD_FILE").map(PathBuf::from) {
+        // A pipe can be read only once.
+        Some(path) if path.is_file() => fs::read_to_string(path).unwrap_or_default(),
+        _ => String::new(),
+    };
+    Ok(with_older_password(&restic, &text).unwrap_or(restic))
 }
 
 fn newest_copy(restic: &Restic) -> Result<String, Failure> {

@@ -11,23 +11,24 @@ use std::time::{Duration, SystemTime};
 use blixard_client::{Cluster, view};
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, Selection};
 use blixard_engine_state::VmId;
-use blixard_engine_state::backup::{PlanReport, WARNINGS_MAX};
+use blixard_engine_state::backup::{PlanReport, PlanSpec, WARNINGS_MAX};
 use blixard_ninep::MSIZE_MAX;
 use blixard_ninep::client::Client;
 use blixard_ninep::linux::open;
-use blixard_text::Code;
+use blixard_text::{Code, Refusal};
 use futures::{StreamExt, stream};
 
-use super::catalog::Catalog;
-use super::inventory::{Identity, Inventory, check_not_lost};
-use super::manifest::{backup_name, now};
 use super::offsite::{Repository, parse_credentials};
-use super::restore::{RestoreVm, restore_selected};
-use super::retention::Retention;
-use super::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
-use super::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
-use super::verify::{list, list_originals, verify, verify_cluster};
-use super::{answer, detached, mount, note, prune, vms};
+use super::{answer, mount, note, progress, verify_cluster};
+use blixard_backup::catalog::Catalog;
+use blixard_backup::inventory::{Identity, Inventory, check_not_lost};
+use blixard_backup::manifest::{backup_name, now};
+use blixard_backup::restore::{RestoreVm, restore_selected};
+use blixard_backup::retention::{Retention, parse_zone};
+use blixard_backup::save::{ByPlan, SNAPSHOT_MINUTES_MAX, Saved, save};
+use blixard_backup::store::{CLUSTERS, ChunkSet, IfLocked, Store, TEMPORARY, create_dir, file_error};
+use blixard_backup::verify::{list, list_originals, verify};
+use blixard_backup::{detached, prune, vms};
 use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::print;
 
@@ -71,6 +72,19 @@ async fn connect(socket: UnixStream) -> io::Result<Cluster> {
     socket.set_nonblocking(true)?;
     let socket = tokio::net::UnixStream::from_std(socket)?;
     Ok(Client::from_stream(socket, MSIZE_MAX).await.map_err(io::Error::other)?.into())
+}
+
+/// The spec has its zone written out.
+fn retention_of(spec: &PlanSpec) -> Result<Retention, Refusal> {
+    Ok(Retention {
+        last: spec.keep_last,
+        hourly: spec.keep_hourly,
+        daily: spec.keep_daily,
+        weekly: spec.keep_weekly,
+        monthly: spec.keep_monthly,
+        yearly: spec.keep_yearly,
+        zone: parse_zone(&spec.keep_zone)?,
+    })
 }
 
 fn report(report: &PlanReport) -> Result<(), Failure> {
@@ -120,7 +134,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::Restore { backup, name, replace, is_trial, attributes } => {
             let mut store = Store::open(dir);
-            store.progress.enable();
+            store.report_progress_to(progress::reporter());
             let arguments = RestoreVm::of(backup.clone(), name.clone(), *replace, *is_trial, attributes.clone());
             restore_selected(client, &store, visible_backups(client, job, &store).await?, &arguments).await
         }
@@ -143,7 +157,7 @@ async fn save_between_runs(client: &Cluster, job: &BackupJob, id: &str, last_run
     let vm = vms::within(client, id, SNAPSHOT_MINUTES_MAX, vms::is_idle).await?;
     check_has_disks(client, &vm).await?;
     let mut store = Store::create(Path::new(&job.spec.dir), IfLocked::Fail)?;
-    store.progress.enable();
+    store.report_progress_to(progress::reporter());
     let catalog = Catalog::read(&store, Inventory::default())?;
     let history = catalog.history(&Identity::Vm(vm.identity.clone().unwrap_or_default()));
     let unpruned = history.iter().filter(|saved| saved.is_extra && saved.created_ms > last_run_ms);
@@ -270,7 +284,7 @@ impl Run<'_> {
         if !self.selection.may_prune {
             return prune::prune(store, &[]).map(drop);
         }
-        let retention = Retention::of(&job.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
+        let retention = retention_of(&job.spec).map_err(|refusal| Failure::Vm(refusal.message))?;
         prune::prune_clusters(store, &job.key, &retention)?;
         prune::prune(store, &prune::expired(store, catalog, Some(&job.key), &retention)?).map(drop)
     }

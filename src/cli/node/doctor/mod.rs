@@ -12,41 +12,11 @@ mod fix;
 mod gather;
 mod judge;
 
+use blixard_cli::node_args::DoctorArgs;
 use blixard_command::output::{print, print_array, warn};
 use blixard_config::{Config, ConfigFlags};
 use blixard_engine_host::net::checks::{self, Finding, Level};
-use clap::Args;
-use std::path::PathBuf;
 use tokio::runtime::Runtime;
-
-/// The arguments of `blixard doctor`. Those with a value mean the same as for `blixard serve`.
-#[derive(Debug, Args)]
-pub(super) struct DoctorArgs {
-    /// The configuration file; default: /etc/blixard.toml if it exists
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// The data directory; default: /var/lib/blixard
-    #[arg(long, value_name = "DIR")]
-    data: Option<String>,
-    /// The tree's mount point; default: /n/blixard
-    #[arg(long, value_name = "DIR")]
-    mount: Option<String>,
-    /// An address that the node serves 9P on; may be repeated
-    #[arg(long, value_name = "DIAL")]
-    listen: Vec<String>,
-    /// The image directory; default: /var/lib/blixard/images
-    #[arg(long, value_name = "DIR")]
-    images: Option<String>,
-    /// Print a JSON array with the fields `check`, `level`, `detail`, `remedy` and `fix`
-    #[arg(long)]
-    json: bool,
-    /// Show the commands that make Docker, iptables, ufw and firewalld pass the node's traffic, ask, and run them
-    #[arg(long, conflicts_with = "json")]
-    fix: bool,
-    /// Do not ask; without this and without a terminal, --fix changes nothing
-    #[arg(long, short, requires = "fix")]
-    yes: bool,
-}
 
 /// Prints the findings. Fails if any of them is a failure.
 pub(super) fn run(

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_util::mountinfo::{self, Mount};
 
-use super::store::file_error;
+use blixard_backup::store::file_error;
 use blixard_command::failure::Failure;
 
 /// Returns the mount point that the directory is on. At least its parent must exist.

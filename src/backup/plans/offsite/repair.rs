@@ -2,9 +2,9 @@
 //! a backup replace the data.
 
 use super::restic::{Restic, ResticError};
-use crate::manifest::ChunkId;
 use crate::note;
-use crate::store::{Store, create_dir, file_error};
+use blixard_backup::manifest::ChunkId;
+use blixard_backup::store::{Store, create_dir, file_error};
 use blixard_command::failure::Failure;
 use std::fs;
 use std::path::Path;

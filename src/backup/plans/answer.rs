@@ -1,10 +1,10 @@
 //! Answers the queries of a recovery: the backups of some VMs, or one file of a backup.
 
-use super::catalog::{Catalog, SavedDisk};
-use super::inventory::{Identity, Inventory};
-use super::manifest::{ChunkId, Disk, Manifest, subject_of};
-use super::qcow2::Layout;
-use super::store::Store;
+use blixard_backup::catalog::{Catalog, SavedDisk};
+use blixard_backup::inventory::{Identity, Inventory};
+use blixard_backup::manifest::{ChunkId, Disk, Manifest, subject_of};
+use blixard_backup::qcow2::Layout;
+use blixard_backup::store::Store;
 use blixard_command::failure::Failure;
 use blixard_engine::local::plan_query::{BackupsByVm, Query, SavedFile, VmBackups};
 use blixard_engine_state::recovery::SavedBackup;
@@ -126,9 +126,9 @@ fn send(output: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::{Index, print_index};
-    use crate::prune::prune;
-    use crate::store::{IfLocked, MANIFESTS, chunk_name};
+    use blixard_backup::manifest::{Index, print_index};
+    use blixard_backup::prune::prune;
+    use blixard_backup::store::{IfLocked, MANIFESTS, chunk_name};
     use blixard_text::chunk_request::CHUNK_BYTES;
     use std::process::Command;
 

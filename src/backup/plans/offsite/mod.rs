@@ -8,7 +8,7 @@ mod restic;
 
 pub(super) use access::parse_credentials;
 pub(super) use copy::Repository;
-pub(crate) use fetch::Fetch;
+pub use fetch::fetch;
 
 /// restic also saves a snapshot if it could not read a file, so this tag is added afterwards.
 const COMPLETE: &str = "complete";

@@ -1,0 +1,117 @@
+//! Runs the daemon, or a command on the local data directory.
+
+use crate::doctor;
+use crate::settings::{self, data_dir_and_name, load_config};
+use blixard_cli::node_args::{AddArgs, CaCommand, InitArgs, JoinArgs, NodeCommand, RestoreArgs, ServeArgs};
+use blixard_cli::{ConnectArgs, block_on};
+use blixard_cluster::restore::{self, RestoreRequest};
+use blixard_cluster::{bootstrap, ca, key};
+use blixard_command::failure::explained;
+use blixard_command::output::{exit_code, print, print_error, report};
+use blixard_config::ConfigFlags;
+use blixard_ninep::identity::Identity;
+use blixard_serve::StartOptions;
+use std::path::Path;
+use std::process::ExitCode;
+
+pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
+    match command {
+        NodeCommand::Serve(arguments) => serve(arguments),
+        NodeCommand::CheckConfig(flags) => report(load_config(flags).map(|config| config.print())),
+        NodeCommand::Doctor(arguments) => exit_code(doctor::run(arguments)),
+        NodeCommand::Init { name, first } => report(init(&name, &first)),
+        NodeCommand::Join(arguments) => exit_code(join(arguments)),
+        NodeCommand::ExportKeys { out, data } => report(export_keys(at, data, out.as_deref())),
+        NodeCommand::Restore(arguments) => report(restore(&arguments)),
+        NodeCommand::FetchBackups(arguments) => {
+            exit_code(blixard_backup_plans::fetch(&arguments).map_err(|failure| failure.to_string()))
+        }
+        NodeCommand::Ca(command) => match (run_ca(&command), command) {
+            // Revocations are stored in the cluster's state.
+            (Ok(lines), CaCommand::Revoke { name, .. }) => blixard_cli::write(at, format!("users/{name}/ctl"), lines),
+            (result, _) => report(result),
+        },
+        NodeCommand::AddUser(user) => exit_code(block_on(add_user(at, &user))),
+    }
+}
+
+fn serve(ServeArgs { flags, accept_loss, join, advertise }: ServeArgs) -> ExitCode {
+    let start = StartOptions { accept_loss, join, advertise, ..StartOptions::default() };
+    match load_config(flags).map(|config| blixard_serve::serve(&config, &start)) {
+        Ok(Err(error)) => {
+            print_error(&error);
+            error.exit_code()
+        }
+        served => exit_code(served.map(|_exit| ())),
+    }
+}
+
+fn init(cluster: &str, first: &InitArgs) -> Result<String, String> {
+    let (data_dir, node) = data_dir_and_name(first)?;
+    bootstrap::init(cluster, &data_dir, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
+}
+
+fn join(JoinArgs { token, advertise, config, data, mount, node: name }: JoinArgs) -> Result<(), String> {
+    let config = settings::load(&ConfigFlags { config, data, mount, name, ..ConfigFlags::default() })?;
+    let joining = async { blixard_serve::join_cluster(&config, &token, &advertise).await.map_err(|e| e.to_string()) };
+    print(block_on(joining)?.as_bytes()).map_err(|failure| failure.to_string())?;
+    doctor::warn_of_firewalls(&config);
+    Ok(())
+}
+
+fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Result<String, String> {
+    let ring = key::node_keys(&settings::data_dir(data)?)?;
+    if let Some(warning) = block_on(blixard_cli::check_export(at.connect(false), |id| ring.get(id).is_some()))? {
+        print_error(warning);
+    }
+    key::export(&ring, out)
+}
+
+fn restore(arguments: &RestoreArgs) -> Result<String, String> {
+    let request = RestoreRequest {
+        file: &arguments.file,
+        advertise: arguments.first.advertise.as_deref(),
+        accept_loss: arguments.accept_loss,
+        check: arguments.check,
+        key: arguments.key.as_deref(),
+    };
+    restore::run(request, || data_dir_and_name(&arguments.first)).map_err(|error| error.to_string())
+}
+
+/// Returns the text to print, or for a revocation the lines to write.
+fn run_ca(command: &CaCommand) -> Result<String, String> {
+    let data_dir = settings::data_dir(command.data().cloned())?;
+    let result = match command {
+        CaCommand::Issue { name, node, host, days, out, .. } => {
+            ca::issue(&data_dir, name, *node, host, *days, out.clone())
+        }
+        CaCommand::List { json: false, .. } => ca::list(&data_dir),
+        CaCommand::List { json: true, .. } => ca::list_as_json(&data_dir),
+        CaCommand::Revoke { name, serial, .. } => ca::revoke_commands(&data_dir, name, serial.as_deref()),
+    };
+    result.map_err(|error| error.to_string())
+}
+
+async fn add_user(at: &ConnectArgs, user: &AddArgs) -> Result<(), String> {
+    let issue = |user: &AddArgs, cluster_ca: Option<&str>| {
+        let data_dir = settings::data_dir(user.data.clone())?;
+        check_same_ca(&data_dir, cluster_ca)?;
+        ca::issue_user_identity(&data_dir, &user.name, user.days).map_err(|error| error.to_string())
+    };
+    let client = at.connect(false).await.map_err(|failure| failure.to_string())?;
+    explained(&client, blixard_cli::add_user(&client, user, issue)).await.map_err(|failure| failure.to_string())
+}
+
+/// Fails if the CA in `data_dir` is another cluster's. Nodes of earlier releases report no fingerprint.
+fn check_same_ca(data_dir: &Path, cluster_ca: Option<&str>) -> Result<(), String> {
+    // A missing CA is reported by the attempt to issue.
+    let local = Identity::read_even_if_expired(&ca::node_identity(data_dir)).ok();
+    match (local.and_then(|identity| identity.authority_fingerprint()), cluster_ca) {
+        (Some(local), Some(cluster)) if local != cluster => Err(format!(
+            "the CA in {} belongs to another cluster than the selected node; run this on a voter of that node's \
+             cluster, or select the local node with --at or 'blixard context use default'",
+            data_dir.display()
+        )),
+        _ => Ok(()),
+    }
+}
