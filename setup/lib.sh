@@ -21,7 +21,7 @@ SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe syste
     docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb python3-pip pebble caddy"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler
-    git openssh-sftp-server socat sshfs vde2 curl nginx-light openssl squid wrk caddy"
+    git openssh-sftp-server socat sshfs vde2 curl nginx-light openssl squid wrk caddy linux-perf"
 
 SUPPORTED_SYSTEMS="Debian 12 and 13, on x86-64"
 
@@ -144,6 +144,14 @@ build() {
     CARGO_BUILD_BUILD_DIR=$TARGET cargo build --locked --profile "$profile" --bins --target-dir "${directory%/*}" >&2 ||
         die "the build failed: see above"
     printf '%s\n' "$directory"
+}
+
+# build_client PROFILE: builds blixard without the node, and prints its directory.
+build_client() {
+    log "building the client ($1)"
+    CARGO_BUILD_BUILD_DIR=$TARGET cargo build --locked --profile "$1" --package blixard --no-default-features \
+        --target-dir "$TARGET/client" >&2 || die "the build failed: see above"
+    if [ "$1" = release ]; then echo "$TARGET/client/release"; else echo "$TARGET/client/debug"; fi
 }
 
 # simulate COMMAND...: runs the simulator with its temporary files in memory.
