@@ -2,7 +2,7 @@
 //! start against plain QEMU and libvirt, listing against virsh, and memory use.
 //!
 //! `./bench` installs the other tools and runs this. Use the ratios, not the absolute numbers: the host is shared and
-//! noisy.
+//! noisy. `./bench node --idle` measures only the memory of an idle node.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
@@ -10,6 +10,7 @@ mod peers;
 
 use blixard::ninep::client::Client;
 use peers::{Diod, Node};
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -308,11 +309,36 @@ fn starts() {
     }
 }
 
+/// Prints an idle node's resident memory by kind of mapping, and returns the total in KiB.
+fn idle_memory(node: &Node) -> u64 {
+    // The allocator returns what the start has freed after a second.
+    std::thread::sleep(Duration::from_secs(2));
+    let program = peers::program().canonicalize().unwrap();
+    let maps = std::fs::read_to_string(format!("/proc/{}/smaps", node.pid())).unwrap();
+    let mut parts = BTreeMap::new();
+    let mut part = "";
+    for line in maps.lines() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match words[..] {
+            ["Rss:", kib, _] => *parts.entry(part).or_insert(0) += kib.parse::<u64>().unwrap(),
+            [key, ..] if key.ends_with(':') => {}
+            [_, "r-xp", .., path] if Path::new(path) == program => part = "the program's code",
+            [.., path] if Path::new(path) == program => part = "the program's constants and data",
+            [.., path] if path.starts_with('/') => part = "libraries and other files",
+            _ => part = "heaps and stacks",
+        }
+    }
+    let total = parts.values().sum();
+    print_value("memory of an idle node", total as f64 / 1024.0, "MiB");
+    for (part, kib) in parts {
+        print_value(&format!("  {part}"), kib as f64 / 1024.0, "MiB");
+    }
+    total
+}
+
 fn many_vms() {
     let node = Node::start("simulated");
-    std::thread::sleep(Duration::from_millis(200));
-    let idle = node.rss_kib();
-    print_value("memory of an idle node", idle as f64 / 1024.0, "MiB");
+    let idle = idle_memory(&node);
     let create_vms = |n: usize| {
         // A write is at most 64 KiB.
         for chunk in (0..n).collect::<Vec<_>>().chunks(1_000) {
@@ -389,6 +415,10 @@ fn libvirt_thousand() -> Option<(f64, f64)> {
 }
 
 fn main() {
+    if std::env::args().any(|argument| argument == "--idle") {
+        idle_memory(&Node::start("simulated"));
+        return;
+    }
     let reads = Node::start("simulated");
     let id = reads.new_vms("name=web image=tiny memory=128M\n")[0];
     reads.write(&format!("vms/{id}/ctl"), "start\n");

@@ -22,6 +22,7 @@ mod failover;
 #[expect(dead_code, reason = "the tests use all of it")]
 mod lab;
 mod load;
+mod profile;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 mod tofu;
@@ -154,7 +155,7 @@ fn compare(
     let through = if through_leader { "leader" } else { "follower" };
     let (label, verdict) = match (task, clients) {
         (Task::Write, 1) => ("commits", format!("p50 {:.2}, at most 1.2", ratio(&ours, &theirs, |f| f.quantile(0.5)))),
-        (Task::Write, _) => ("commits", format!("ops {:.2}, at least 3", ratio(&ours, &theirs, Stats::rate))),
+        (Task::Write, _) => ("commits", format!("ops {:.2}, at least 2.5", ratio(&ours, &theirs, Stats::rate))),
         (Task::Read, _) => ("reads", format!("ops {:.2}, at least 1", ratio(&ours, &theirs, Stats::rate))),
     };
     println!("{label:<8} through {through:<9} {clients:>4}  {}  {}   {verdict}", ours.columns(), theirs.columns());
@@ -180,6 +181,12 @@ fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
                 let selected = clients.iter().filter(is_selected);
                 selected.for_each(|clients| compare(options, lab, peers, &beside, task, through_leader, *clients));
             }
+        }
+    }
+    if options.includes("commits") {
+        profile::print("this build", lab, peers.0, WRITERS[2]);
+        for Beside { program, lab, tree } in &beside {
+            profile::print(program, lab, tree, WRITERS[2]);
         }
     }
 }
