@@ -13,11 +13,14 @@ use blixard::engine::state::ENTRY_FORMAT;
 use blixard::engine::state::rules::{
     RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio_util::sync::CancellationToken;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_blixard");
+/// A leader chooses its successor by the length of its log, so some restarts keep the leadership within one release.
+const RESTARTS_MAX: usize = 20;
 
 #[test]
 fn release_1a2e359_is_upgraded_node_by_node_and_no_guest_restarts() {
@@ -73,6 +76,10 @@ fn upgrade_from(rules: u8) {
             if rules >= RULES_MIGRATION {
                 migrate_and_return(&lab, &nodes[1], &nodes[0]);
             }
+        }
+        // Only gamma is old.
+        if round == 3 {
+            acknowledged.extend(pass_leadership_both_ways(&mut nodes, rounds.len()));
         }
         await_convergence(&nodes);
         assert_eq!(guest_identities(&nodes[index]), identities, "round {round}");
@@ -160,6 +167,25 @@ fn replace(nodes: &mut [Node], index: usize, program: &Path, round: usize) -> Ve
         drop(writing);
         writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
     })
+}
+
+/// Restarts the leader under writes until each release has handed over to the other. Returns the acknowledged users.
+fn pass_leadership_both_ways(nodes: &mut [Node], first_round: usize) -> Vec<String> {
+    let mut acknowledged = Vec::new();
+    let mut handed_over = BTreeSet::new();
+    for round in first_round..first_round + RESTARTS_MAX {
+        await_convergence(nodes);
+        let index = leader(nodes);
+        let program = nodes[index].program.clone();
+        acknowledged.extend(replace(nodes, index, &program, round));
+        if nodes[leader(nodes)].program != program {
+            handed_over.insert(program);
+        }
+        if handed_over.len() == 2 {
+            return acknowledged;
+        }
+    }
+    panic!("in {RESTARTS_MAX} restarts of the leader, only {handed_over:?} handed over to the other release");
 }
 
 /// Makes node `from` the leader, with the vote of node `to`, and has it send `to` a snapshot and then entries.
