@@ -45,7 +45,7 @@ pub(super) fn set_vm(
         }
         None => vm.name.clone(),
     };
-    let spec = Arc::new(vm.spec.with_changes(&changes.resolved(&vm.spec)?));
+    let spec = Arc::new(vm.spec.with_changes(&*changes.resolved(&vm.spec)?));
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
     check_no_cycle(tx.state, vm.id, &vm.owner, name.as_deref(), &spec)?;
     let mut change = vm.set(name, spec)?;

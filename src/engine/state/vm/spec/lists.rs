@@ -8,6 +8,7 @@ use crate::{AllowRule, HealthCheck, PortForward};
 use blixard_text::attrs::{quote, without_list_operator};
 use blixard_text::{Attr, Refusal};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU16;
 use std::slice;
@@ -105,12 +106,15 @@ impl SpecChanges {
     }
 
     /// The same changes to this spec, with whole lists in place of the edits.
-    pub(crate) fn resolved(&self, old: &VmSpec) -> Result<SpecChanges, Refusal> {
+    pub(crate) fn resolved(&self, old: &VmSpec) -> Result<Cow<'_, SpecChanges>, Refusal> {
+        if self.list_edits.is_empty() {
+            return Ok(Cow::Borrowed(self));
+        }
         let mut whole = SpecChanges { list_edits: Vec::new(), ..self.clone() };
         for edit in &self.list_edits {
             (list_named(&edit.attribute)?.resolve)(old, &mut whole, edit)?;
         }
-        Ok(whole)
+        Ok(Cow::Owned(whole))
     }
 
     pub(crate) fn edits_list(&self, attribute: &str) -> bool {

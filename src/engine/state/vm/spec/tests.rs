@@ -86,7 +86,7 @@ fn edited(old: &VmSpec, line: &str) -> Result<VmSpec, Refusal> {
     TABLE.parse_given(&mut printed, &words)?;
     printed.parse_list_edits(&words)?;
     assert_eq!(printed.resolved(old), edits.resolved(old));
-    let new = old.with_changes(&edits.resolved(old)?);
+    let new = old.with_changes(&*edits.resolved(old)?);
     new.check().map(|()| new)
 }
 
