@@ -1,11 +1,15 @@
 //! Benchmark of launching VMs from a disk image: the time to the firmware's first output against plain QEMU and
-//! libvirt, and the disk space of 20 VMs. Only Blixard's time includes creating the overlay and the cloud-init seed.
+//! libvirt, and the disk space of 20 VMs. Plain QEMU runs with few devices, and with the same ones as Blixard's. Only
+//! Blixard's time includes creating the overlay, the cloud-init seed and the tap.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
 mod peers;
 
+use jiff::Timestamp;
 use peers::Node;
+use peers::qemu::Machine;
+use peers::steps::{Steps, median};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,6 +20,8 @@ const GRUB: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
 const SPEC: &str = "image=grub memory=128M disk=1G\n";
 const ROUNDS: usize = 9;
 const VMS: usize = 20;
+/// Lets the previous contender finish its clean-up.
+const SETTLE_TIME: Duration = Duration::from_millis(200);
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn run(command: &mut Command) -> String {
@@ -33,23 +39,36 @@ fn first_output_ms(start: Instant, log: &Path) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }
 
-fn median(mut times: Vec<f64>) -> f64 {
-    times.sort_by(f64::total_cmp);
-    times[times.len() / 2]
-}
-
 fn ctl(node: &Node, id: u64, verbs: &str, state: &str) {
     node.write(&format!("vms/{id}/ctl"), &format!("{verbs}\n"));
     assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), state);
 }
 
-fn blixard_ms(node: &Node) -> f64 {
-    let start = Instant::now();
+fn blixard_ms(node: &Node, steps: &mut Steps) -> f64 {
+    let (start, started_at) = (Instant::now(), Timestamp::now());
     let id = node.new_vms(SPEC)[0];
     node.write(&format!("vms/{id}/ctl"), "start\n");
     let time = first_output_ms(start, &node.data().join(format!("vms/{id}/1/console.out")));
+    steps.record(&node.log(), started_at, time);
     ctl(node, id, "kill", "stopped");
     time
+}
+
+/// Plain QEMU with the devices and the seed of one of the node's VMs.
+fn same_devices(node: &Node, peers: &Peers) -> Machine {
+    let id = node.new_vms(SPEC)[0];
+    ctl(node, id, "start", "running");
+    let seed = node.data().join(format!("vms/{id}/1/seed.img"));
+    let machine = Machine::like(node.qemu_pid(&id.to_string()), &[peers.file("image"), seed], None);
+    ctl(node, id, "kill", "stopped");
+    machine
+}
+
+fn same_devices_ms(machine: &Machine) -> f64 {
+    machine.create_disk("1G");
+    let start = Instant::now();
+    let _qemu = machine.spawn(&[]);
+    first_output_ms(start, &machine.console_log())
 }
 
 /// The files and settings of the other contenders.
@@ -121,17 +140,32 @@ impl Peers {
 }
 
 fn launch_times(node: &Node, peers: &Peers) {
+    let machine = same_devices(node, peers);
+    let mut steps = Steps::default();
+    let (mut ours, mut few, mut same, mut libvirt) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     // Interleaved, so that a change of the host's load affects all alike.
-    let rounds: Vec<_> = (0..ROUNDS).map(|_| (blixard_ms(node), peers.qemu_ms(), peers.libvirt_ms())).collect();
-    let ours = median(rounds.iter().map(|round| round.0).collect());
-    let qemu = median(rounds.iter().map(|round| round.1).collect());
-    println!("launch to the firmware's first output, median of {ROUNDS}");
-    println!("  blixard        {ours:>8.0} ms");
-    println!("  plain QEMU     {qemu:>8.0} ms   blixard takes {:+.0} ms (target: at most +50)", ours - qemu);
-    match rounds.iter().map(|round| round.2).collect::<Option<Vec<_>>>().map(median) {
-        Some(libvirt) => println!("  virsh create   {libvirt:>8.0} ms   ratio {:.2} (target: below 1)", ours / libvirt),
-        None => println!("  (libvirt is missing, or did not start the domain)"),
+    for _ in 0..ROUNDS {
+        std::thread::sleep(SETTLE_TIME);
+        ours.push(blixard_ms(node, &mut steps));
+        std::thread::sleep(SETTLE_TIME);
+        few.push(peers.qemu_ms());
+        std::thread::sleep(SETTLE_TIME);
+        same.push(same_devices_ms(&machine));
+        libvirt.extend(peers.libvirt_ms());
     }
+    let ours = median(ours);
+    let row =
+        |name: &str, ms: f64, target: &str| println!("  {name:<30} {ms:>6.0} ms   ratio {:.2}{target}", ours / ms);
+    println!("launch to the firmware's first output, median of {ROUNDS}");
+    println!("  {:<30} {ours:>6.0} ms", "blixard");
+    row("plain QEMU, few devices", median(few), "");
+    row("plain QEMU, the same devices", median(same), " (target: at most 1.3)");
+    if libvirt.len() == ROUNDS {
+        row("virsh create", median(libvirt), " (target: below 1)");
+    } else {
+        println!("  (libvirt is missing, or did not start the domain)");
+    }
+    steps.print("firmware's first output");
 }
 
 fn disk_space(node: &Node) {
@@ -151,7 +185,7 @@ fn disk_space(node: &Node) {
 }
 
 fn main() {
-    let node = Node::start("qemu");
+    let node = Node::start_with_steps();
     let peers = Peers::new(node.has_kvm());
     node.write("images/new", "name=grub\n");
     std::fs::write(node.at("images/grub/data"), std::fs::read(peers.file("image")).unwrap()).unwrap();

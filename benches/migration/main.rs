@@ -8,13 +8,21 @@
 #[path = "../../tests/system/cluster/lab.rs"]
 mod lab;
 mod plain;
+#[expect(dead_code, reason = "other benchmarks use the rest")]
+#[path = "../peers/qemu.rs"]
+mod qemu;
+#[path = "../peers/steps.rs"]
+mod steps;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
+use jiff::Timestamp;
 use lab::{Lab, NAMES, Node, wait_for};
-use plain::Qemu;
+use plain::Plain;
+use qemu::Machine;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use steps::{Steps, median};
 
 const ROUNDS: usize = 9;
 const MEMORY_MIB: u64 = 512;
@@ -29,13 +37,14 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(120);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 struct Timing {
+    /// The time of the last output on the source.
+    stopped_at: Timestamp,
     downtime_ms: f64,
     /// From the request to the guest's first output on the target.
     total_ms: f64,
 }
 
 fn measure(source_log: &Path, target_log: &Path, migrate: impl FnOnce()) -> Timing {
-    wait_for("the previous copy to be removed", || !target_log.exists());
     std::thread::sleep(SETTLE_TIME);
     let length = |log: &Path| log.metadata().map_or(0, |log| log.len());
     let start = Instant::now();
@@ -50,7 +59,7 @@ fn measure(source_log: &Path, target_log: &Path, migrate: impl FnOnce()) -> Timi
             std::thread::sleep(SAMPLE_INTERVAL);
         }
         let [downtime_ms, total_ms] = [last_output, start].map(|since| since.elapsed().as_secs_f64() * 1e3);
-        Timing { downtime_ms, total_ms }
+        Timing { stopped_at: Timestamp::now() - last_output.elapsed(), downtime_ms, total_ms }
     };
     std::thread::scope(|scope| {
         let watcher = scope.spawn(watch);
@@ -72,7 +81,14 @@ struct Cluster {
 impl Cluster {
     /// Returns the host of the VM too.
     fn start(lab: &Lab) -> (Cluster, usize) {
-        let nodes = lab::cluster_with_hypervisor("qemu", lab, 2);
+        let mut nodes = lab::new_nodes("qemu", lab, 2);
+        for node in &mut nodes {
+            node.flags = vec!["--trace".to_owned(), steps::LOG_FILTER.to_owned()];
+            if let Some(program) = std::env::var_os("BLIXARD_BENCH_PROGRAM") {
+                node.program = program.into();
+            }
+        }
+        let nodes = lab::form_cluster(nodes);
         nodes[0].write("ipam/new", "name=wide network=10.77.0.0/24 overlay=yes\n").unwrap();
         let spec = format!("name=web image=tiny memory={MEMORY_MIB}M disk={DISK_MIB}M pool=wide");
         let cluster = Cluster { vm: nodes[0].new_object("vms/new", &spec).unwrap(), nodes };
@@ -89,6 +105,7 @@ impl Cluster {
     }
 
     fn migrate(&self, from: usize, to: usize) -> Timing {
+        wait_for("the previous copy to be removed", || !self.console_log(to).exists());
         measure(&self.console_log(from), &self.console_log(to), || {
             self.nodes[0].write("vms/web/ctl", &format!("migrate node={}\n", NAMES[to])).unwrap();
             assert_eq!(self.nodes[0].settled_state("web"), "running");
@@ -102,41 +119,37 @@ impl Drop for Cluster {
     }
 }
 
-fn report(title: &str, rounds: &[[Timing; 2]], figure: fn(&Timing) -> f64) -> [f64; 2] {
+fn report(title: &str, rounds: &[[Timing; 3]], figure: fn(&Timing) -> f64, target: &str) {
     println!("{title}, median and maximum of {ROUNDS}");
-    [(0, "blixard"), (1, "plain QEMU")].map(|(column, contender)| {
-        let mut values: Vec<f64> = rounds.iter().map(|round| figure(&round[column])).collect();
-        values.sort_by(f64::total_cmp);
-        println!("  {contender:<12} {:>6.0} ms {:>6.0} ms", values[ROUNDS / 2], values[ROUNDS - 1]);
-        values[ROUNDS / 2]
-    })
+    let ours = median(rounds.iter().map(|round| figure(&round[0])));
+    for (column, contender) in ["blixard", "plain QEMU, few devices", "plain QEMU, the same devices"].iter().enumerate()
+    {
+        let values = rounds.iter().map(|round| figure(&round[column]));
+        let (middle, most) = (median(values.clone()), values.fold(0.0, f64::max));
+        let ratio = if column == 0 { String::new() } else { format!("   ratio {:.2}", ours / middle) };
+        println!("  {contender:<30} {middle:>6.0} ms {most:>6.0} ms{ratio}{}", if column == 2 { target } else { "" });
+    }
 }
 
 fn main() {
     let lab = Lab::new(2);
     let (cluster, first_host) = Cluster::start(&lab);
-    let status = cluster.nodes[0].read("nodes/alpha/status");
-    let kvm = status.lines().any(|line| line.split_whitespace().eq(["accelerator", "kvm"]));
-    let logs = [0, 1].map(|host| plain::console_log(&lab, host));
-    let mut qemu = Qemu::start(&lab, first_host, kvm, &[]);
-    wait_for_output(&logs[first_host], "blixard: ready");
-    qemu.type_text(WORKLOAD);
-    wait_for_output(&logs[first_host], "filled-42");
-    // Interleaved, so that a change of the host's load affects both alike.
+    let kvm = cluster.nodes[0].value("nodes/alpha/status", "accelerator").is_some_and(|name| name == "kvm");
+    let pid = cluster.nodes[0].value("vms/web/status", "pid").unwrap().parse().unwrap();
+    let namespaces = [0, 1].map(|host| lab.namespace(host));
+    let mut few = Plain::start(namespaces.each_ref().map(|namespace| plain::few_devices(namespace, kvm)), first_host);
+    let mut same = Plain::start(namespaces.each_ref().map(|name| Machine::like(pid, &[], Some(name))), first_host);
+    let mut steps = Steps::default();
+    // Interleaved, so that a change of the host's load affects all alike.
     let round = |round: usize| {
         let (from, to) = ((first_host + round) % 2, (first_host + round + 1) % 2);
         let ours = cluster.migrate(from, to);
-        let mut target = None;
-        let theirs = measure(&logs[from], &logs[to], || {
-            qemu.migrate_to(target.insert(Qemu::start(&lab, to, kvm, &["-S", "-incoming", "defer"])));
-        });
-        qemu = target.unwrap();
-        std::fs::remove_file(&logs[from]).unwrap();
-        [ours, theirs]
+        let logs = String::from_iter(cluster.nodes.iter().map(Node::log_text));
+        steps.record(&logs, ours.stopped_at, ours.downtime_ms);
+        [ours, few.migrate(from, to), same.migrate(from, to)]
     };
-    let rounds: Vec<[Timing; 2]> = (0..ROUNDS).map(round).collect();
-    let [ours, theirs] = report("downtime", &rounds, |timing| timing.downtime_ms);
-    println!("  difference   {:>6.0} ms (target: at most 30 ms)", ours - theirs);
-    let [ours, theirs] = report("total time", &rounds, |timing| timing.total_ms);
-    println!("  ratio        {:>6.2} (target: at most 1.15)", ours / theirs);
+    let rounds: Vec<[Timing; 3]> = (0..ROUNDS).map(round).collect();
+    report("downtime", &rounds, |timing| timing.downtime_ms, " (target: at most 1.3)");
+    steps.print("guest's first output");
+    report("total time", &rounds, |timing| timing.total_ms, "");
 }

@@ -4,6 +4,8 @@
 pub mod guest;
 #[path = "../../tests/support/port.rs"]
 mod port;
+pub mod qemu;
+pub mod steps;
 
 pub use port::reserve_port;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,6 +16,11 @@ use std::time::Duration;
 /// A write is at most 64 KiB.
 const VMS_PER_WRITE: usize = 1_000;
 const WRITERS: usize = 20;
+
+/// The built binary, or the one in `BLIXARD_BENCH_PROGRAM`.
+pub fn program() -> PathBuf {
+    std::env::var_os("BLIXARD_BENCH_PROGRAM").map_or_else(|| env!("CARGO_BIN_EXE_blixard").into(), PathBuf::from)
+}
 
 /// A node of the built binary. Dropping it stops the node and its VMs.
 pub struct Node {
@@ -30,17 +37,30 @@ impl Node {
 
     /// Starts a node with further arguments for `blixard serve`.
     pub fn start_with(hypervisor: &str, arguments: &[&str]) -> Node {
+        Node::spawn(hypervisor, arguments, false)
+    }
+
+    /// Starts a node with QEMU that writes the steps of its VMs to [`Node::log`].
+    pub fn start_with_steps() -> Node {
+        Node::spawn("qemu", &[], true)
+    }
+
+    fn spawn(hypervisor: &str, arguments: &[&str], logs_steps: bool) -> Node {
         let dir = tempfile::Builder::new().prefix("b").tempdir().unwrap();
+        let (filter, log) = match logs_steps {
+            true => (steps::LOG_FILTER, std::fs::File::create(dir.path().join("log")).unwrap().into()),
+            false => ("error", Stdio::inherit()),
+        };
         let images = std::env::var("BLIXARD_IMAGES").expect("BLIXARD_IMAGES is not set; run this through ./bench");
         let (data, mount) = (dir.path().join("data"), dir.path().join("n"));
         let port = reserve_port();
-        let init = Command::new(env!("CARGO_BIN_EXE_blixard"))
+        let init = Command::new(program())
             .args(["cluster", "init", "bench", "--data", data.to_str().unwrap()])
             .output()
             .unwrap();
         assert!(init.status.success(), "cluster init failed");
-        let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
-            .args(["serve", "--hypervisor", hypervisor, "--images", &images, "--trace", "error"])
+        let mut child = Command::new(program())
+            .args(["serve", "--hypervisor", hypervisor, "--images", &images, "--trace", filter])
             .args(["--data", data.to_str().unwrap(), "--mount", mount.to_str().unwrap()])
             .args(["--listen", &format!("unix!{}/sock", data.display())])
             .args(["--listen", &format!("tcp!127.0.0.1!{port}")])
@@ -48,6 +68,7 @@ impl Node {
             // The default limit on a small host is below the number of guests that the benchmarks start.
             .envs((hypervisor == "qemu").then_some(("BLIXARD_LIMITS_CPUS", "64")))
             .stdout(Stdio::piped())
+            .stderr(log)
             .spawn()
             .unwrap();
         let mut line = String::new();
@@ -62,6 +83,23 @@ impl Node {
 
     pub fn data(&self) -> PathBuf {
         self.dir.path().join("data")
+    }
+
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap()
+    }
+
+    /// Runs a client command, which must succeed.
+    pub fn blixard(&self, arguments: &[&str]) {
+        let socket = format!("unix!{}/sock", self.data().display());
+        let output = Command::new(program()).args(["--at", &socket]).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// The process of a running VM.
+    pub fn qemu_pid(&self, vm: &str) -> u32 {
+        let status = self.read(&format!("vms/{vm}/status"));
+        status.lines().find_map(|line| line.strip_prefix("pid ")?.trim().parse().ok()).unwrap()
     }
 
     pub fn new_vms(&self, lines: &str) -> Vec<u64> {
