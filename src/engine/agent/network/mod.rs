@@ -207,6 +207,8 @@ async fn follow(network: &GuestNetwork) -> Result<(), String> {
         if !failed {
             backoff.reset();
         }
+        // Each new tap is a disturbance too, so only the repair waits, and not the VM that is starting.
+        let mut is_disturbed = false;
         loop {
             tokio::select! {
                 changed = changes.changed() => {
@@ -216,7 +218,8 @@ async fn follow(network: &GuestNetwork) -> Result<(), String> {
                     }
                 }
                 _ = requests.changed() => break,
-                () = reconciler.disturbed() => break sleep_until(finished + REPAIR_INTERVAL).await,
+                () = reconciler.disturbed(), if !is_disturbed => is_disturbed = true,
+                () = sleep_until(finished + REPAIR_INTERVAL), if is_disturbed => break,
                 () = sleep_until(retry_at), if failed => break,
             }
         }
@@ -250,6 +253,7 @@ pub(super) async fn prepare(network: &GuestNetwork, vm: u64) -> Result<(), Hyper
         // The task is not running: the node is shutting down.
         mut reconciler = reconciler.lock() => reconciler.pass(network).await,
     }
+    blixard_util::debug!(vm, step = "firewall, DHCP and DNS", "done");
     let failure = network.status.borrow().report.failures.get(&vm).cloned();
     failure.map_or_else(|| check_late_ports(network, vm), |failure| Err(HypervisorError::Transient(failure)))
 }
