@@ -28,8 +28,8 @@ struct Network {
     delay: Duration,
     /// How long the response to a vote request takes, as if the voter's disk were slow.
     vote_delay: Mutex<Duration>,
-    /// No message is delivered while the write lock is held.
-    gate: tokio::sync::RwLock<()>,
+    /// The first bytes are replaced by the second wherever a message has them.
+    rewrite: Mutex<Option<(&'static [u8], &'static [u8])>>,
 }
 
 impl Network {
@@ -64,14 +64,18 @@ impl MemberTransport for MemoryTransport {
         }
     }
 
-    async fn send_raft(&self, member: u64, message: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, String> {
+    async fn send_raft(&self, member: u64, mut message: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, String> {
         tokio::time::sleep(self.0.delay).await;
-        drop(self.0.gate.read().await);
         let handler = self.0.handlers.lock().unwrap().get(&member).cloned();
         let Some(handler) = handler.filter(|_| !self.0.is_partitioned(self.1, member)) else {
             tokio::time::sleep(timeout).await;
             return Err("it is silent".to_owned());
         };
+        if let Some((old, new)) = *self.0.rewrite.lock().unwrap()
+            && let Some(at) = message.windows(old.len()).position(|bytes| bytes == old)
+        {
+            message.splice(at..at + old.len(), new.iter().copied());
+        }
         let response = handler.handle(&message).await.ok_or_else(|| "it does not listen".to_owned());
         // The variant's number follows the secret and the recipient.
         if message[40] == 1 {
@@ -288,7 +292,29 @@ async fn forwarded_requests_move_on_when_the_leader_changes() {
     assert_eq!(fixture.log(fixture.leader().await).read(0, 9).await.unwrap(), records(1..=3));
 }
 
-/// A joint-consensus change takes two entries, and the requester writes the second.
+/// The joining node sees itself as a member in an entry that the next leader discards.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_survives_the_loss_of_the_leader_that_accepted_it() {
+    let mut fixture = Fixture::new(3).await;
+    let old = fixture.leader().await;
+    let net = fixture.net.clone();
+    let others: Vec<Arc<RaftLog>> = (1..=3).filter(|id| *id != old).map(|id| fixture.log(id)).collect();
+    *net.partitioned.lock().unwrap() = (1..=3).filter(|id| *id != old).collect();
+    let heartbeat = fixture.heartbeat;
+    let replace_leader = async {
+        // Enough for the entry to reach the joining node. If it does not, the test merely shows less.
+        tokio::time::sleep(2 * heartbeat).await;
+        *net.partitioned.lock().unwrap() = [old].into();
+        wait_for_async("another leader", || others.iter().any(|log| log.health().role == Role::Leader)).await;
+        others[0].append(vec![bytes(1)]).await.unwrap();
+        net.partitioned.lock().unwrap().clear();
+    };
+    tokio::join!(with_timeout("the join", fixture.start(4)), replace_leader);
+    let is_learner = || others[0].membership().is_some_and(|all| all.learners.contains(&4));
+    wait_for_async("the others to know the new member", is_learner).await;
+}
+
+/// Earlier releases change even one voter in two entries, through joint consensus, and may stop between them.
 #[tokio::test(flavor = "multi_thread")]
 async fn next_leader_finishes_an_interrupted_membership_change() {
     let mut fixture = Fixture::new(3).await;
@@ -297,15 +323,14 @@ async fn next_leader_finishes_an_interrupted_membership_change() {
     let leader = fixture.log(leader_id);
     wait_for_async("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&4)))
         .await;
-    let held = fixture.net.gate.write().await;
-    // Cancel the request before it can write the second entry.
-    tokio::select! {
-        changed = leader.change_members(MemberChange::Promote(4)) => panic!(
-            "the change finished without any replies: {changed:?}"),
-        () = wait_for_async("the joint configuration", || leader.membership().is_none()) => {}
-    }
-    drop(held);
-    wait_for_async("the joint configuration to commit", || leader.is_in_joint_consensus()).await;
+    // The followers get the first of those entries: the voter sets in the wire's encoding, and then the members.
+    let uniform = &[1, 4, 1, 2, 3, 4, 4, 1, 2, 3, 4];
+    let joint = &[2, 3, 1, 2, 3, 4, 1, 2, 3, 4, 4, 1, 2, 3, 4];
+    *fixture.net.rewrite.lock().unwrap() = Some((uniform, joint));
+    leader.change_members(MemberChange::Promote(4)).await.unwrap();
+    let followers = || (1..=4).filter(|id| *id != leader_id).map(|id| fixture.log(id));
+    wait_for_async("the joint configuration to commit", || followers().all(|log| log.is_in_joint_consensus())).await;
+    *fixture.net.rewrite.lock().unwrap() = None;
     fixture.net.partitioned.lock().unwrap().insert(leader_id);
     let next = fixture.log(fixture.leader().await);
     wait_for_async("the new leader to learn the configuration", || {
@@ -313,6 +338,8 @@ async fn next_leader_finishes_an_interrupted_membership_change() {
     })
     .await;
     assert!(next.is_in_joint_consensus() && next.membership().is_none(), "{:?}", next.membership());
+    // A new leader changes the membership only after it has committed an entry.
+    next.append(vec![bytes(1)]).await.unwrap();
     next.change_members(MemberChange::Finish).await.unwrap();
     wait_for_async("the final configuration", || {
         next.membership().is_some_and(|all| all.voters == BTreeSet::from([1, 2, 3, 4]))
