@@ -2,12 +2,14 @@
 
 use super::chain::Chain;
 use super::files::Files;
+use super::format::qcow2_check::is_empty_layer;
 use crate::nbd::{Extents, NbdReader};
 use crate::scratch::{ScratchFile, private_socket, with_length};
 use crate::{ChunkSet, Reader, Result, SnapshotReader, VolumeRef};
 use blixard_engine_state::SnapshotId;
 use blixard_text::chunk_request::SEGMENT_BYTES;
 use std::fs::File;
+use std::path::PathBuf;
 
 /// A self-contained qcow2 file. A chain is merged into an unlinked file, because qemu-img cannot write to a pipe.
 pub(super) async fn flatten(files: &Files, at: Option<SnapshotId>) -> Result<(Reader, u64)> {
@@ -35,6 +37,12 @@ pub(super) async fn changes(files: &Files, base: SnapshotId, at: Option<Snapshot
     let below = files.run(move |files| files.chain(Some(base))).await?.layers.len();
     let chain = files.run(move |files| files.chain(at)).await?;
     let above = Chain { image: None, layers: chain.layers.into_iter().skip(below).collect(), ..chain };
+    // This is the usual case after a suspend, and the sandbox would take as long to start as QEMU.
+    let layers = above.layers.clone();
+    let is_empty = |layer: &PathBuf| File::open(layer).is_ok_and(|file| is_empty_layer(&file));
+    if files.run(move |_| Ok(layers.iter().all(is_empty))).await? {
+        return Ok(ChunkSet::default());
+    }
     let mut reader = serve(&above, Extents::Written).await?;
     let mut changed = ChunkSet::default();
     for start in (0..above.disk_bytes).step_by(SEGMENT_BYTES as usize) {

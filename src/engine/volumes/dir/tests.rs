@@ -1,6 +1,7 @@
 //! What only the `dir` driver has: the states that crashes and operators leave its files in, and kinds of qcow2.
 
 use super::files::Files;
+use super::format::qcow2_check::is_empty_layer;
 use crate::conformance::{DISK_BYTES, Disk, Kind, chunked, removal};
 use crate::{Access, Change, Companion, Data, VolumeError, chunks};
 use blixard_engine_state::SnapshotId;
@@ -51,6 +52,21 @@ async fn the_larger_layer_remains_unless_another_volume_has_it() {
     disk.change(removal(2)).await;
     assert!(disk.shell("cat other").await == other);
     disk.assert_history(&[3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_untouched_layer_has_no_changes() {
+    let disk = Disk::with_history(Kind::Overlay).await;
+    disk.change(Change::Snapshot(SnapshotId(4))).await;
+    let changes = || disk.driver.changes(&disk.volume, SnapshotId(4), None);
+    assert!(changes().await.unwrap().unwrap().is_empty());
+    disk.shell("cp vms/1/disk.qcow2 empty").await;
+    for command in ["write 0 512", "write -z 0 64k", "discard 0 64k"] {
+        disk.shell(&format!("cp empty vms/1/disk.qcow2; qemu-io -d unmap -c '{command}' vms/1/disk.qcow2")).await;
+        assert!(!changes().await.unwrap().unwrap().is_empty(), "{command}");
+    }
+    disk.shell("cp empty vms/1/disk.qcow2; truncate -s -1 vms/1/disk.qcow2").await;
+    assert!(!is_empty_layer(&std::fs::File::open(Files::of(&disk.volume).active()).unwrap()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

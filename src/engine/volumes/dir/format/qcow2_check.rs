@@ -37,6 +37,21 @@ pub(in crate::dir) fn check_layer(file: &File) -> Result<u64, String> {
     check_file(file, true)
 }
 
+/// True if the file is sound and has no L2 table, so that nothing has been written to it or discarded in it. It blocks.
+pub(in crate::dir) fn is_empty_layer(file: &File) -> bool {
+    let header = read_at(file, 0, HEADER_BYTES).ok().and_then(|bytes| Header::parse(&bytes));
+    let Some(header) = header else { return false };
+    let l1_bytes = u64::from(header.l1_entries) * 8;
+    let l2_entries = 2_u64.saturating_pow(header.cluster_bits) / if header.has_extended_l2 { 16 } else { 8 };
+    let clusters = header.virtual_bytes.div_ceil(2_u64.saturating_pow(header.cluster_bits));
+    if l1_bytes > L1_BYTES_MAX || l2_entries.saturating_mul(header.l1_entries.into()) < clusters {
+        // QEMU would refuse such a table.
+        return false;
+    }
+    let has_no_table = read_at(file, header.l1_offset, l1_bytes).is_ok_and(|l1| l1.iter().all(|byte| *byte == 0));
+    has_no_table && check_layer(file).is_ok()
+}
+
 fn check_file(file: &File, may_be_overlay: bool) -> Result<u64, String> {
     let len = file.metadata().map_err(unreadable)?.len();
     check_length(HEADER_BYTES, len, "qcow2")?;
