@@ -1,7 +1,8 @@
 //! Benchmark of suspend and resume, against plain QEMU with a file that it syncs. The arguments are the MiB in use.
 //!
 //! One peer has no devices, and its resume ends when the CPUs start. The other has the devices and the guest of
-//! Blixard's VM, and its resume ends when the guest's agent answers.
+//! Blixard's VM, and its resume ends when the guest's agent answers. Blixard's ends later still: `ready` also
+//! waits until the suspend's snapshot has been merged.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
@@ -137,8 +138,6 @@ async fn measure(node: &Node, used_mib: u64) {
         let suspend = blixard_ms(node, &mut suspend_steps, &[&["suspend", "dev"]]);
         let resume =
             blixard_ms(node, &mut resume_steps, &[&["write", "vms/dev/ctl", "resume"], &["cat", "vms/dev/ready"]]);
-        // The node now removes the snapshot.
-        node.read("vms/dev/wait");
         let others = [without.suspend_ms(), without.resume_ms().await, same.suspend_ms(), same.resume_ms().await];
         suspends.push([suspend, others[0], others[2]]);
         resumes.push([resume, others[1], others[3]]);
@@ -147,7 +146,7 @@ async fn measure(node: &Node, used_mib: u64) {
     report(&format!("suspend with {used_mib} MiB in use"), &suspends);
     suspend_steps.print("commit, and the client's exit");
     report(&format!("resume with {used_mib} MiB in use"), &resumes);
-    resume_steps.print("commit, and the client's exit");
+    resume_steps.print("removal of the snapshot");
 }
 
 #[tokio::main]

@@ -13,7 +13,7 @@ use super::chain::{Backing, Chain};
 use super::format::qcow2_check;
 use super::owner::{is_fork_layer, set_owner};
 use super::qcow2::{self, Header};
-use super::space::stored_bytes;
+use super::space::{remove_large, stored_bytes};
 use crate::directory::{PARTIAL, PREPARED, holds_data, is_restricted, names_in, remove_matching, sync};
 use crate::{Companion, Data, Layout, Result, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
@@ -73,7 +73,12 @@ impl Files {
     }
 
     pub(super) fn remove_saved(&self, id: SnapshotId) -> io::Result<()> {
-        remove_if_exists(&self.memory(id))?;
+        if self.volume.is_in_shared_directory() {
+            // NFS would keep an open file under another name.
+            remove_if_exists(&self.memory(id))?;
+        } else {
+            remove_large(&self.memory(id))?;
+        }
         remove_if_exists(&self.forked(id))?;
         Companion::IN_SNAPSHOTS.iter().try_for_each(|(_, extension)| remove_if_exists(&self.saved(id, extension)))
     }
