@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
     Capabilities, Console, ConsoleLog, CpuSpec, Device, GuestLink, HotPlug, Hypervisor, HypervisorError, Instance,
-    LaunchSpec, Migratable, MigrationChannels, Power, ProgressCallback, SpawnCallback, VcpuState, VmExit, VmProcessId,
+    LaunchSpec, Migratable, MigrationChannels, Power, ProgressCallback, SavedGuest, SpawnCallback, VcpuState, VmExit,
+    VmProcessId,
 };
 use blixard::guest::client::GuestClient;
 use std::os::fd::OwnedFd;
@@ -363,8 +364,9 @@ impl Migratable for VmHandle {
         transfer::bounded(&self.process, self.host.call("saving", None, save)).await
     }
 
-    async fn load_memory(&self, from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
-        let load = async { volumes::load_memory(&self.host.world, &self.process, from).map_err(|_| failed("loading")) };
+    async fn load_memory(&self, from: SavedGuest) -> Result<(), HypervisorError> {
+        let load =
+            async { volumes::load_memory(&self.host.world, &self.process, from.reader).map_err(|_| failed("loading")) };
         transfer::bounded(&self.process, self.host.call("loading", None, load)).await
     }
 

@@ -1,7 +1,8 @@
 //! The handle to a running VM, with one trait per subject.
 
 use crate::{
-    BlockControl, Device, HypervisorError, MigrationChannels, ProgressCallback, VmExit, VmProcessId, WriteFault,
+    BlockControl, Device, HypervisorError, MigrationChannels, ProgressCallback, SavedGuest, VmExit, VmProcessId,
+    WriteFault,
 };
 use async_trait::async_trait;
 use blixard_guest::any_agent::AnyAgent;
@@ -214,7 +215,7 @@ pub trait Migratable: Send + Sync {
         Err(migration_unsupported())
     }
     /// Reads that state from a file into a process that was launched with `is_resumed`. The guest stays paused.
-    async fn load_memory(&self, _from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
+    async fn load_memory(&self, _from: SavedGuest) -> Result<(), HypervisorError> {
         Err(migration_unsupported())
     }
     /// Removes the remains of a send (idempotent). Call it after a send failed or was cancelled, before resuming a

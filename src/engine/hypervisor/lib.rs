@@ -24,7 +24,7 @@ pub use devices::{Address, Device, DeviceKind, Devices, FirstLayout, Nic, ROOT_D
 pub use instance::{
     Console, DiskStats, GuestLink, GuestMemory, HotPlug, Instance, Migratable, Power, Screen, VcpuState, VmStats,
 };
-pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, TransferProgress};
+pub use migration::{ByteStream, Channel, CpuSpec, MigrationChannels, ProgressCallback, SavedGuest, TransferProgress};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 

@@ -3,7 +3,8 @@
 use super::HypervisorError;
 use blixard_util::cpu_features::CpuFeatures;
 use serde::{Deserialize, Serialize};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -23,6 +24,14 @@ pub struct MigrationChannels {
     pub memory: Channel,
     /// One for each disk that is not shared, with the disk's name.
     pub disks: Vec<(String, Channel)>,
+}
+
+/// A saved guest, which is the rest of a file.
+pub struct SavedGuest {
+    /// Every byte is read through this before the guest gets it, so that the caller can compute a checksum.
+    pub reader: Box<dyn Read + Send>,
+    /// The same bytes, from its current position. The hypervisor may pass on their pages instead of a copy.
+    pub file: File,
 }
 
 /// How far the source of a migration has got.

@@ -2,7 +2,7 @@
 //! the checksum, because QEMU loads damaged memory without noticing.
 
 use crate::vm::hardware::Hardware;
-use blixard_engine_hypervisor::Instance;
+use blixard_engine_hypervisor::{Instance, SavedGuest};
 use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{MemoryFile, SavedMemory, SnapshotId};
 use blixard_engine_volumes::{Result, VolumeDriver, VolumeError, VolumeRef};
@@ -111,6 +111,10 @@ struct Reading {
 impl MemoryStream {
     pub(crate) fn intact(file: File) -> MemoryStream {
         MemoryStream(Arc::new(Mutex::new(Reading { file, check: None })))
+    }
+
+    pub(crate) fn to_load(&self) -> io::Result<SavedGuest> {
+        Ok(SavedGuest { reader: Box::new(self.clone()), file: self.0.lock().file.try_clone()? })
     }
 
     /// Reads the rest, and checks the whole.

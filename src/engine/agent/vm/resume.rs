@@ -36,10 +36,11 @@ pub(super) async fn start(
     };
     let Some((machine, instance)) = start::start(shared, plan, &mut cancelled).await? else { return Ok(None) };
     let load = async {
-        let loaded = instance.load_memory(Box::new(stream.clone())).await;
+        let loaded = instance.load_memory(stream.to_load()?).await;
         // Damage comes first, because it explains a failure to load.
         stream.verify().await?;
         loaded?;
+        blixard_util::debug!(vm = %vm.id, step = "load and check of the memory", "done");
         instance.set_tap_links(!matches!(from.cause, ResumeCause::Fork(_))).await?;
         failpoint::reach(&shared.options.data_dir, "memory-loaded").await;
         Ok(())
@@ -76,6 +77,7 @@ async fn prepare(
     mut plan: StartPlan,
 ) -> Result<(StartPlan, MemoryStream)> {
     check_disks(&shared.volumes, vm, from).await?;
+    blixard_util::debug!(vm = %vm.id, step = "check of the disks", "done");
     let template = match template {
         Some(cell) => cell.get_or_try_init(|| split(shared, vm, from)).await?.as_ref(),
         None => None,

@@ -12,8 +12,8 @@ use super::{disk_chain, disk_merge, disk_move, migration, stats, stderr, write_f
 use crate::migration::incomplete_error;
 use crate::{
     BlockControl, BlockSource, Console, DeviceKind, GuestLink, HotPlug, HypervisorError, Instance, LaunchSpec,
-    LayerMerge, Migratable, MigrationChannels, Power, ProgressCallback, Screen, VarStore, VcpuState, VmExit,
-    VmProcessId, VmStats, WriteFault,
+    LayerMerge, Migratable, MigrationChannels, Power, ProgressCallback, SavedGuest, Screen, VarStore, VcpuState,
+    VmExit, VmProcessId, VmStats, WriteFault,
 };
 use async_trait::async_trait;
 use blixard_engine_host::net::Port;
@@ -413,6 +413,7 @@ impl Power for QemuInstance {
         let mut vcpus = self.vcpu_lock.lock().await;
         vcpus.are_stopped_for_move = false;
         self.monitor.execute(qmp::Cont {}).await?;
+        blixard_util::debug!(pid = self.record.pid, step = "cont", "done");
         // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
         if self.is_incoming {
             migration::announce(&self.monitor).await;
@@ -533,7 +534,7 @@ impl Migratable for QemuInstance {
         migration::save(&self.monitor, to).await
     }
 
-    async fn load_memory(&self, from: Box<dyn std::io::Read + Send>) -> Result<(), HypervisorError> {
+    async fn load_memory(&self, from: SavedGuest) -> Result<(), HypervisorError> {
         migration::load(&self.monitor, from).await.map_err(|error| match stderr::tail(&self.run_dir) {
             Some(output) if error == HypervisorError::Gone => HypervisorError::Permanent(output),
             Some(output) => HypervisorError::Permanent(format!("{error}; {output}")),
