@@ -13,7 +13,9 @@ with_new_address() {
 
 update_networkd() {
     read -r index < "$path/ifindex"
-    file=$(sed -n 's/^NETWORK_FILE=//p' "/run/systemd/netif/links/$index" 2>/dev/null)
+    link=/run/systemd/netif/links/$index
+    [ -r "$link" ] || return 0
+    file=$(sed -n 's/^NETWORK_FILE=//p' "$link")
     # These files outlast a networkd that was stopped.
     { [ -r "$file" ] && systemctl --quiet is-active systemd-networkd; } || return 0
     settings=$(sed "/^\[Match]/,/^\[/{/=/d}; s|^\[Match]|&\nName=$device|" "$file" | with_new_address)

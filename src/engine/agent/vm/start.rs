@@ -130,25 +130,45 @@ async fn acquire(
     // From here on, a later run of the daemon can find anything that this start leaves behind.
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
+    blixard_util::debug!(vm = machine.vm, step = "run directory and cgroup", "done");
     // The tap comes first, because the seed describes it. Its rules take as long to load as a disk takes to create.
     let (taps, others): (Vec<_>, _) = devices.into_iter().partition(|plan| matches!(plan.backend, Backend::Tap(..)));
     let services = OptionFuture::from(taps.first().map(|_| network::prepare(&shared.network, machine.vm)));
     guard.track(Resource::Tap(machine.vm)).await;
-    prepare_devices(shared, &vm, &mut machine, taps).await?;
-    let (services, prepared) = join(services, prepare_devices(shared, &vm, &mut machine, others)).await;
+    machine.devices.list = prepare_devices(shared, &vm, &machine, taps).await?;
+    let (services, prepared) = join(services, prepare_machine(shared, &vm, &mut machine, others)).await;
     services.transpose().and(prepared)?;
-    machine.devices = shared.hypervisor.tune(machine.devices).await?;
-    launch::prepare_uefi(&shared.volumes, &vm, &mut machine).boxed().await?;
-    boot::detect_blank_disk(&shared.volumes, &vm, &mut machine).boxed().await;
-    if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
-        machine.machine_type = Some(boot::machine_type(&shared.volumes, &vm, newest).await?);
-    }
     // If the daemon dies right after the spawn, the process is adopted with this record.
     files.clone().write_record(machine.clone(), None).await.map_err(io_failed("the record"))?;
     let spawned = |process| files.clone().write_record(machine.clone(), Some(process)).boxed();
     let instance = shared.hypervisor.launch(&machine, &spawned).await?;
+    blixard_util::debug!(vm = machine.vm, step = "QEMU's start", "done");
     launch::admit(&shared.volumes, &vm, &machine, &*instance).boxed().await?;
     Ok((machine, instance))
+}
+
+/// Prepares these devices, and then the settings that depend on all of them.
+async fn prepare_machine(
+    shared: &AgentShared,
+    vm: &Vm,
+    machine: &mut LaunchSpec,
+    plans: Vec<DevicePlan>,
+) -> Result<(), HypervisorError> {
+    // The seed is built while qemu-img creates the disk.
+    let seed_index = plans.iter().position(|plan| matches!(plan.backend, Backend::Seed(_))).unwrap_or(plans.len());
+    let (seed, others) = plans.into_iter().partition(|plan| matches!(plan.backend, Backend::Seed(_)));
+    let (devices, seed) =
+        join(prepare_devices(shared, vm, machine, others), prepare_devices(shared, vm, machine, seed)).await;
+    let mut devices = devices?;
+    devices.splice(seed_index..seed_index, seed?);
+    machine.devices.list.extend(devices);
+    machine.devices = shared.hypervisor.tune(std::mem::take(&mut machine.devices)).await?;
+    launch::prepare_uefi(&shared.volumes, vm, machine).boxed().await?;
+    boot::detect_blank_disk(&shared.volumes, vm, machine).boxed().await;
+    if let Some(newest) = shared.hypervisor.machine_type().filter(|_| !machine.is_incoming) {
+        machine.machine_type = Some(boot::machine_type(&shared.volumes, vm, newest).await?);
+    }
+    Ok(())
 }
 
 /// Plans the start of the VM's current generation. `lease_epoch` must have been read before `state`.
@@ -227,14 +247,16 @@ async fn create_cgroups(
 async fn prepare_devices(
     shared: &AgentShared,
     vm: &Vm,
-    machine: &mut LaunchSpec,
+    machine: &LaunchSpec,
     plans: Vec<DevicePlan>,
-) -> Result<(), HypervisorError> {
+) -> Result<Vec<Device>, HypervisorError> {
+    let mut devices = Vec::new();
     for DevicePlan { name, address, backend } in plans {
         let kind = prepare_device(shared, vm, machine, backend).await?;
-        machine.devices.list.push(Device { name, address, kind });
+        blixard_util::debug!(vm = machine.vm, step = format!("device {name}"), "done");
+        devices.push(Device { name, address, kind });
     }
-    Ok(())
+    Ok(devices)
 }
 
 pub(super) async fn prepare_device(
