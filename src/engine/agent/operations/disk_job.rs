@@ -51,6 +51,7 @@ impl JobRun<'_> {
 
     async fn advance(&self, volume: &VolumeRef) -> Result<VmReport> {
         let JobRun { volumes, vm, operation, .. } = *self;
+        blixard_util::debug!(vm = %self.vm.id, step = "commit of the disk job", "done");
         let root = vm.disk();
         let done = |stored_bytes| self.outcome(DiskJobOutcome::Done { stored_bytes, was_frozen: false });
         let change = match self.job {
@@ -143,6 +144,7 @@ impl JobRun<'_> {
             }
         }
         driver.prepare(volume, change).await?;
+        blixard_util::debug!(vm = %self.vm.id, step = "preparation of a disk", "done");
         failpoint::reach(&volume.data_dir, "disk-job-prepared").await;
         Ok(())
     }
@@ -183,7 +185,9 @@ impl JobRun<'_> {
             }
             _ => None,
         };
+        blixard_util::debug!(vm = %self.vm.id, step = "flush and pause of the guest", "done");
         let (stored_bytes, _) = self.take_snapshot(root, disks, id).await?;
+        blixard_util::debug!(vm = %self.vm.id, step = "snapshot of the disks", "done");
         let rules = self.volumes.engine.state().rules();
         let memory = match guest {
             Some((instance, hardware)) => self
@@ -192,6 +196,7 @@ impl JobRun<'_> {
                 .map_err(|error| error.to_string()),
             None => Err("it was interrupted before the memory was saved; try again".to_owned()),
         };
+        blixard_util::debug!(vm = %self.vm.id, step = "sync of the memory", "done");
         failpoint::reach(&root.data_dir, "memory-saved").await;
         Ok(self.outcome(DiskJobOutcome::Saved { stored_bytes, memory }))
     }

@@ -78,6 +78,7 @@ pub(super) async fn launch(
     // On the pool, a cancelled launch could spawn its process after the caller has looked for it.
     let mut child = command.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
     let pid = child.id();
+    blixard_util::debug!(vm = spec.vm, step = "spawn", "done");
     let found = record_of(pid).and_then(|record| match record {
         Some(record) => open_process(&record).map(|process| (record, process)),
         None => Err(HypervisorError::Gone),

@@ -46,8 +46,10 @@ impl VmActor {
         if !self.ensure_terminated(record.as_ref(), SearchScope::Known, stop).await? {
             return Ok(());
         }
+        blixard_util::debug!(vm = %self.id, step = "QEMU's exit", "done");
         self.shared.instances.remove(self.id);
         release_resources(&self.shared, self.id.0).await;
+        blixard_util::debug!(vm = %self.id, step = "release of the cgroup and the tap", "done");
         // After a `restart`, the kill concerns the previous generation and has no report of its own.
         let is_shown = |exit: &VmExit| report.is_some() || matches!(exit, VmExit::GraceExpired { .. });
         let exit = self.known_exit().map(|(_, exit)| exit).filter(|exit| is_shown(exit) && !self.is_elsewhere());

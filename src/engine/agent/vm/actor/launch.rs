@@ -22,6 +22,7 @@ impl VmActor {
         lease_epoch: u64,
         stop: &CancellationToken,
     ) -> Result<(), String> {
+        blixard_util::debug!(vm = %self.id, step = "commit of the start", "done");
         let planned = plan(&self.shared, &state, vm, lease_epoch);
         drop(state);
         let template = vm.template().and(vm.fork_source()).map(|source| self.shared.templates.of(source));

@@ -61,6 +61,7 @@ impl VmActor {
         instance: &dyn Instance,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         instance.guest_ready().await?;
+        blixard_util::debug!(vm = %self.id, step = "guest agent's answer", "done");
         if instance.host_pid().is_none() {
             // A simulated guest has no agent.
             return Ok(());
@@ -69,11 +70,13 @@ impl VmActor {
         let reseeded = guest.reseed().await;
         guest.write_ctl(&format!("clock {}", self.shared.engine.clock().skew()?.wall_ms)).await?;
         reseeded.map_err(|error| format!("{error}; its guest agent may be too old"))?;
+        blixard_util::debug!(vm = %self.id, step = "random numbers and clock", "done");
         if matches!(resumed.cause, ResumeCause::Fork(_)) {
             let host = vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned);
             let argv = ["/bin/sh", "-c", include_str!("../change-identity.sh"), "sh", &host];
             let managed_cards = script::output(&guest, &argv, &self.nic_changes(vm, resumed), REFRESH_TIMEOUT).await?;
             instance.set_tap_links(true).await?;
+            blixard_util::debug!(vm = %self.id, step = "identity", "done");
             if !managed_cards.is_empty() {
                 let argv = ["/bin/sh", "-c", include_str!("../connect-cards.sh")];
                 script::run(&guest, &argv, &managed_cards, REFRESH_TIMEOUT).await?;

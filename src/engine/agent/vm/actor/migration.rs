@@ -100,6 +100,7 @@ impl VmActor {
         if !self.is_in_epoch(id) {
             return Ok(());
         }
+        blixard_util::debug!(vm = %self.id, step = "commit of the switch-over", "done");
         failpoint::reach(&self.shared.options.data_dir, "migration-committed").await;
         if self.should_keep_running(arrival.machine.generation)
             && let Err(error) = with_timeout(instance.resume()).await

@@ -54,6 +54,7 @@ pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration)
     let Offer { has_log, has_log_times, .. } = offer;
     let seed = read_frame(&mut control, FRAME_TIMEOUT).await?;
     let (machine, instance) = confirmed(&mut control, receiver.transfer(offer, seed)).await?;
+    blixard_util::debug!(vm = %vm.id, step = "source's confirmation", "done");
     if has_log {
         let text = read_frame(&mut control, FRAME_TIMEOUT).await?;
         let times = if has_log_times { read_frame(&mut control, FRAME_TIMEOUT).await? } else { Default::default() };
@@ -63,6 +64,7 @@ pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration)
             blixard_util::warn!(vm = %vm.id, %error, "cannot keep the console's log");
         }
     }
+    blixard_util::debug!(vm = %vm.id, step = "console's log", "done");
     Ok(Arrival { machine, instance, _control: control })
 }
 

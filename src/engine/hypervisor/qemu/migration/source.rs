@@ -193,16 +193,21 @@ impl Sender<'_> {
         loop {
             let info = self.control.execute(qmp::QueryMigrate {}).await?;
             match info.status {
-                Some(MigrationStatus::Completed) => return Ok(()),
+                Some(MigrationStatus::Completed) => {
+                    blixard_util::debug!(step = "last pass on the source", "done");
+                    return Ok(());
+                }
                 Some(MigrationStatus::Failed | MigrationStatus::Cancelled) => {
                     let reason = info.error_desc.as_deref().unwrap_or("no reason given");
                     return Err(HypervisorError::Transient(format!("QEMU cannot send the guest: {reason}")));
                 }
                 // QEMU may still report this state just after `migrate-continue`.
                 Some(MigrationStatus::PreSwitchover) if !self.mirrors.is_empty() => {
+                    blixard_util::debug!(step = "stop and flush on the source", "done");
                     for disk in std::mem::take(&mut self.mirrors) {
                         mirror::finish(&mut self.control, &disk).await?;
                     }
+                    blixard_util::debug!(step = "end of the mirrors", "done");
                     self.control.execute(qmp::MigrateContinue { state: "pre-switchover" }).await?;
                 }
                 Some(MigrationStatus::Active) => self.sample_memory(&info, &mut convergence).await?,

@@ -90,9 +90,11 @@ async fn transfer(
             Err(HypervisorError::Transient(format!("the source sent nothing for {}s", IDLE_TIMEOUT.as_secs())))
         }
     }?;
+    blixard_util::debug!(step = "load on the target", "done");
     // The source had completed and flushed the disk before it sent the end of the memory.
     if !names.is_empty() {
         control.execute(qmp::NbdServerStop {}).await?;
+        blixard_util::debug!(step = "end of the NBD server", "done");
     }
     Ok(())
 }
