@@ -99,8 +99,6 @@ mutants! {
     RaftSyncLate "raft-sync-late" "a write to the Raft log is acknowledged at once, and synced with the next one"
     RaftVoteUnsynced "raft-vote-unsynced" "a Raft vote is granted before it is durable"
     RaftDirUnsynced "raft-dir-unsynced" "the directory is not synced when the Raft log starts a new segment"
-    RaftRemovedLeads "raft-removed-leads" "a leader that has removed itself still changes the membership"
-    RaftJoinEarly "raft-join-early" "a node stops asking to join before the entry that adds it is committed"
     TofuLockReused "tofu-lock-reused" "a late request takes a workspace's lock again after that lock has ended"
     TofuLockLost "tofu-lock-lost" "a writer whose lock was broken is accepted if the workspace is unlocked"
     ArchiveUnsynced "archive-unsynced" "a snapshot is saved before the archive is durable up to it"

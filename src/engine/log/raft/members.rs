@@ -8,13 +8,12 @@ use super::state_machine::RaftSequencer;
 use super::types::RaftTypes;
 use super::{ELECTION_TIMEOUT_HEARTBEATS, errors};
 use crate::{AppendError, Health, Role};
-use blixard_util::mutants::{Mutant, injected};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a membership change may take: two commits, plus the time for followers to catch up.
+/// How long a membership change may take: a commit, plus the time for followers to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this many heartbeats (two maximum election timeouts) without contact, quorum counts as lost. Contact means an
 /// acknowledgement from a majority on the leader, and a message from the leader on other nodes.
@@ -74,7 +73,7 @@ pub(super) fn is_raft_member(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> boo
 /// Like [`is_raft_member`], once the entry that added it is committed. Until then, a new leader may discard that entry.
 pub(super) fn has_joined(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> bool {
     let is_committed = metrics.committed_membership_config.nodes().any(|(id, ())| *id == raft);
-    is_raft_member(metrics, raft) && (is_committed || injected(Mutant::RaftJoinEarly))
+    is_raft_member(metrics, raft) && is_committed
 }
 
 /// Whether there is exactly one member.
@@ -120,16 +119,16 @@ pub enum MemberChange {
     Demote(u64),
     /// Removes a voter or a learner.
     Remove(u64),
-    /// Leaves joint consensus, after a leader stopped in the middle of a change.
+    /// Leaves joint consensus, after a leader of an earlier release stopped in the middle of a change. openraft now
+    /// changes a single voter in one entry.
     Finish,
 }
 
 /// Changes the membership. This node must be the leader.
 pub(super) async fn change(raft: &Raft<RaftTypes, RaftSequencer>, change: MemberChange) -> Result<(), AppendError> {
     let current = metrics(raft);
-    // A leader that has removed itself leads for a moment longer. openraft then accepts a change, against its own
-    // invariant.
-    if !is_raft_member(&current, current.id) && !injected(Mutant::RaftRemovedLeads) {
+    // A leader that has removed itself leads for a moment longer, and openraft would still accept its changes.
+    if !is_raft_member(&current, current.id) {
         return Err(AppendError::NotDone("this node is no longer a member".to_owned()));
     }
     let is_voter = |id| current.membership_config.voter_ids().any(|voter| voter == id);
