@@ -292,6 +292,22 @@ async fn forwarded_requests_move_on_when_the_leader_changes() {
     assert_eq!(fixture.log(fixture.leader().await).read(0, 9).await.unwrap(), records(1..=3));
 }
 
+/// A leader that has removed itself leads for a moment longer.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_leader_changes_no_other_member() {
+    let fixture = Fixture::new(3).await;
+    let removed = fixture.leader().await;
+    let others = BTreeSet::from_iter((1..=3).filter(|id| *id != removed));
+    let leader = fixture.log(removed);
+    leader.append(vec![bytes(1)]).await.unwrap();
+    leader.change_members(MemberChange::Remove(removed)).await.unwrap();
+    let other = *others.first().unwrap();
+    let refusal = leader.change_members(MemberChange::Remove(other)).await.unwrap_err();
+    assert!(refusal.to_string().contains("no longer a member"), "{refusal}");
+    let has_both = |id: &u64| fixture.log(*id).membership().is_some_and(|all| all.voters == others);
+    wait_for_async("the others to remain", || others.iter().any(has_both)).await;
+}
+
 /// The joining node sees itself as a member in an entry that the next leader discards.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_survives_the_loss_of_the_leader_that_accepted_it() {
