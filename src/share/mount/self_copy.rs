@@ -65,8 +65,11 @@ impl SelfCopyGuard {
         let original = origin(&self.own).join(file);
         let mut paths = Vec::new();
         for other in self.overlapping.read().iter() {
-            if let Ok(below) = original.strip_prefix(origin(other)) {
-                paths.push((other.clone(), other.point.join(below)));
+            let Ok(below) = original.strip_prefix(origin(other)) else { continue };
+            let path = other.point.join(below);
+            // One of the two shares covers the other there, so the file has only this path.
+            if path != self.own.point.join(file) {
+                paths.push((other.clone(), path));
             }
         }
         paths
@@ -86,9 +89,9 @@ impl SelfCopyGuard {
 
     /// True if the thread has any hard link to the file with this `st_ino` open through another share.
     pub(super) fn is_link_open_elsewhere(&self, thread: u32, inode: u64) -> io::Result<bool> {
-        let mut others = shares(&self.proc)?;
-        others.retain(|other| other.device != self.own.device);
-        if others.is_empty() {
+        let all = shares(&self.proc)?;
+        let is_other = |share: &Mount| share.device != self.own.device;
+        if !all.iter().any(is_other) {
             return Ok(false);
         }
         let descriptors = open(&self.proc, &format!("{thread}/fd"))?;
@@ -97,7 +100,7 @@ impl SelfCopyGuard {
             let info = read_text(&self.proc, &format!("{thread}/fdinfo/{descriptor}")).unwrap_or_default();
             let number = info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse::<u64>().ok());
             let path = read_link(&descriptors, entry.file_name()).unwrap_or_default();
-            if number == Some(inode) && others.iter().any(|other| path.starts_with(&other.point)) {
+            if number == Some(inode) && mountinfo::containing(&all, &path).is_some_and(is_other) {
                 return Ok(true);
             }
         }

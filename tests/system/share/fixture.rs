@@ -83,13 +83,18 @@ impl Setup {
 
     /// The directories of `--local` are below `local`, beside the mount.
     pub(super) fn mount(&self, name: &str) -> Mounted {
-        let host = self.host();
-        let guest = host.with_file_name(name);
+        self.mount_part(".", name)
+    }
+
+    /// Shares only this subdirectory.
+    pub(super) fn mount_part(&self, part: &str, name: &str) -> Mounted {
+        let host = self.host().join(part).canonicalize().unwrap();
+        let guest = self.host().with_file_name(name);
         let mut options = self.options.clone();
         options.mount.path = guest.clone().into();
         let mut local = LocalFiles { proc: File::open("/proc").unwrap().into(), directories: Vec::new() };
         for path in &options.mount.local {
-            let source = host.with_file_name("local").join(path);
+            let source = self.host().with_file_name("local").join(path);
             fs::create_dir_all(&source).unwrap();
             local.directories.push(File::open(source).unwrap());
         }

@@ -87,6 +87,17 @@ same or (os.unlink(\"b/d/f\"), shutil.copy(\"a/d/f\", \"b/d/f\"))'";
 }
 
 #[test]
+fn a_share_inside_another_has_no_second_path() {
+    let setup = Setup::new();
+    shell(&setup.host(), "mkdir inner");
+    let outer = setup.mount("guest");
+    let _inner = setup.mount_part("inner", "guest/inner");
+    outer.await_changes();
+    let script = "exec 3<>removed 4>emptied; rm removed; echo old >&4; echo new >emptied; ls; cat emptied";
+    assert_eq!(shell(&outer.guest.join("inner"), script), "emptied new");
+}
+
+#[test]
 fn the_guest_can_end_a_share() {
     let mut share = Mounted::new();
     shell(&share.host, "echo x >../guest/file; umount ../guest");
