@@ -10,7 +10,7 @@ $ blixard list --json state=running | jq -r '.[].name'
 web
 old
 $ blixard list colour=red
-blixard: nothing has the key 'colour'...
+blixard: invalid condition: nothing has the key 'colour'...
 [exit 1]
 $ blixard set web memory=2G disk=+5G tags=prod,eu users=ann note='the shop'
 blixard: warning: web needs a restart for memory=2G disk=6G

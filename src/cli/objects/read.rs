@@ -149,6 +149,10 @@ pub(crate) async fn select<T>(
         Err(Error::Refused { code: Code::Invalid, message: Some(message), .. }) => {
             return Err(Failure::Object(message));
         }
+        // An older node's message about an unknown key cannot be found in `err`.
+        Err(Error::Refused { code: Code::Invalid, .. }) => {
+            return Err(Failure::InvalidArguments("invalid condition: 'list --json' shows the keys"));
+        }
         Err(error) => return Err(error.into()),
     };
     let map_if_selected = |object: Value| {

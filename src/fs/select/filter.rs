@@ -62,7 +62,7 @@ impl Filter {
             }
             if self.has_seen_object && !is_known {
                 return Err(Refusal::invalid(format!(
-                    "nothing has the key '{}'; 'list --json' shows the keys",
+                    "invalid condition: nothing has the key '{}'; 'list --json' shows the keys",
                     shown(&name)
                 )));
             }
