@@ -240,6 +240,8 @@ pub enum Request {
     CaughtUp(u8),
     /// Opens whichever file has the name, for reading, and asks for [`Reply::Opened`].
     OpenName(Place, Handle),
+    /// Comes before [`Request::Mounted`]. This path in the guest is empty and read-only until another share returns.
+    Guarded(OsString),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

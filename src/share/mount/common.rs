@@ -19,14 +19,14 @@ use rustix::mount::{mount_change, move_mount, open_tree, unmount};
 
 use super::file_system::{FileSystem, Layout};
 use super::kept::KeptPoints;
-use super::mount_point;
 use super::namespace::MountNamespace;
 use super::nodes::ShareNumber;
 use super::origin::Origin;
+use super::{mount_point, old_kernel};
 use crate::protocol::{Start, hashed_id};
 
 pub struct CommonFileSystem {
-    /// Where its root is mounted while a share is added, and the namespace of that path.
+    /// Where its root is mounted while a share is added, and the namespace of that path. On an old kernel it stays.
     point: PathBuf,
     home: MountNamespace,
     proc: File,
@@ -46,9 +46,8 @@ struct State {
 
 impl CommonFileSystem {
     /// The shares that have the same key belong in one file system. None if this share needs its own, because its
-    /// client is of version 1, or the kernel is older than 5.2.
+    /// client is of version 1.
     pub fn key(start: &Start) -> Option<u64> {
-        open_tree(CWD, "/", OpenTreeFlags::OPEN_TREE_CLOEXEC).ok()?;
         Some(hashed_id(Origin::of_share(&start.spec)?.machine))
     }
 
@@ -60,24 +59,36 @@ impl CommonFileSystem {
         Ok(CommonFileSystem { point, home, proc, kept, state: Mutex::default(), mounting: Mutex::default() })
     }
 
+    /// Call this before a share gets a namespace of its own. An old kernel cannot add the root to that later.
+    pub fn prepare(&self, start: &Start) -> io::Result<()> {
+        if old_kernel::lacks_open_tree()
+            && let Some(origin) = Origin::of_share(&start.spec)
+        {
+            self.file_system(start, &origin)?;
+        }
+        Ok(())
+    }
+
     /// Unmounts the shares with `--keep` that a new one at this path would cover. Their clients then mount them on top
     /// of it, so nested shares return in the right order after a restart.
     /// The caller keeps the lock until the new share is mounted.
-    pub(super) fn make_way(&self, path: &Path) -> MutexGuard<'_, ()> {
+    pub(super) fn make_way(&self, path: &Path) -> io::Result<MutexGuard<'_, ()>> {
         let mounting = self.mounting.lock();
         let file_system = self.state.lock().file_system.clone();
-        let (Some(file_system), Ok(path)) = (file_system, path.canonicalize()) else { return mounting };
+        let (Some(file_system), Ok(path)) = (file_system, path.canonicalize()) else { return Ok(mounting) };
         if mount_point::check_is_free(&path, false).is_err() {
             // The new share will be refused.
-            return mounting;
+            return Ok(mounting);
         }
         for share in file_system.shares.all() {
             let Some(inner) = &share.kept_at else { continue };
             if *inner != path && inner.starts_with(&path) {
+                // It was mounted without a record if the disk was full then.
+                self.kept.add(inner)?;
                 mount_point::clear(inner);
             }
         }
-        mounting
+        Ok(mounting)
     }
 
     pub(super) fn file_system(&self, start: &Start, origin: &Origin) -> io::Result<Arc<FileSystem>> {
@@ -90,6 +101,8 @@ impl CommonFileSystem {
             fs::create_dir_all(&self.point)?;
             let file_system = FileSystem::mount(&origin.common_source(), &self.point, Layout::SeveralShares, start)?;
             file_system.start()?;
+            // Otherwise its unmount would propagate to the mounts inside the shares.
+            mount_change(&self.point, MountPropagationFlags::PRIVATE)?;
             Ok(file_system)
         })?;
         Ok(state.file_system.insert(Arc::new(file_system)).clone())
@@ -106,12 +119,13 @@ impl CommonFileSystem {
     ) -> io::Result<OwnedFd> {
         let mut source = self.point.join(share.to_string());
         source.extend(origin.names());
+        if old_kernel::lacks_open_tree() {
+            return old_kernel::bind(&source, target, guarded);
+        }
         let (public, own) = self.home.visit(&self.proc, || {
             let mut state = self.state.lock();
             self.attach_root(&mut state)?;
-            for path in guarded {
-                let _is_no_directory = mount_point::guard_for_share(&source.join(path));
-            }
+            mount_point::guard_for_shares(&source, guarded);
             let public = clone_mount(&source, OpenTreeFlags::AT_RECURSIVE);
             let own = clone_mount(&source, OpenTreeFlags::empty());
             let root = clone_mount(&self.point, OpenTreeFlags::empty())?;
@@ -128,7 +142,7 @@ impl CommonFileSystem {
             attach(root, &self.point)?;
             state.detached_root = None;
         }
-        // Otherwise its unmount would propagate to the mounts inside the shares.
+        // A mount that is attached below a shared one becomes shared again.
         Ok(mount_change(&self.point, MountPropagationFlags::PRIVATE)?)
     }
 }

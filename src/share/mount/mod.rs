@@ -15,6 +15,7 @@ mod move_guard;
 mod names;
 mod namespace;
 mod nodes;
+mod old_kernel;
 mod origin;
 mod own_mount;
 mod pins;
@@ -76,7 +77,7 @@ pub struct Share {
     own_mount: Arc<OwnMount>,
     mount_point: Option<MountPoint>,
     member: Option<Member>,
-    /// Set once a share for all processes is mounted in a common file system.
+    /// Set for a share that all processes see, in a common file system.
     kept: Option<KeptPoints>,
     /// The guest's programs expect the share to return.
     is_lost: bool,
@@ -112,7 +113,10 @@ impl Share {
     /// share is a file system of its own.
     pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles, common: Option<&CommonFileSystem>) -> io::Result<()> {
         let spec = self.start.spec.clone();
-        let mounting = common.filter(|_| !spec.is_private).map(|common| common.make_way(spec.path.as_ref()));
+        let mounting = match common {
+            Some(common) if !spec.is_private => Some(common.make_way(spec.path.as_ref())?),
+            _ => None,
+        };
         let path = self.mount_point.insert(MountPoint::prepare(&spec)?).path.clone();
         let proc = local.proc.clone();
         let local = self.local_directories(&path, local)?;
@@ -168,11 +172,22 @@ impl Share {
         if self.start.spec.is_private {
             return common.bind(number, origin, path, &[]);
         }
-        let own_root = common.bind(number, origin, path, &common.kept.take_below(path))?;
-        if self.start.spec.extras.is_kept {
-            let _disk_is_full_or_read_only = common.kept.add(path);
-        }
         self.kept = Some(common.kept.clone());
+        if self.start.spec.extras.is_kept
+            && let Err(error) = common.kept.add(path)
+            && mount_point::is_inside_share(path)
+        {
+            // Any other share works without its record, so that a full or read-only disk does not stop it.
+            return Err(error);
+        }
+        let awaited = common.kept.below(path);
+        let own_root = common.bind(number, origin, path, &awaited)?;
+        for point in awaited {
+            let point = path.join(point);
+            if mount_point::is_guarded(&point) {
+                let _has_ended = self.link.send(&[Request::Guarded(point.into())], Recipient::Nobody);
+            }
+        }
         Ok(own_root)
     }
 

@@ -93,13 +93,23 @@ pub(super) fn clear(path: &Path) {
     let _is_read_only = seal::remove(path);
 }
 
-/// Guards a directory until a share has been mounted there and has ended.
-pub(super) fn guard_for_share(path: &Path) -> io::Result<()> {
-    // A symbolic link would lead to the guest's own files.
-    if path.canonicalize()? != path {
-        return Err(Errno::LOOP.into());
+/// Guards each of these paths below `base` until a share has been mounted there and has ended. Returns the guards.
+pub(super) fn guard_for_shares(base: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
+    let mut guards = Vec::new();
+    for path in paths {
+        let path = base.join(path);
+        // A symbolic link would lead to the guest's own files.
+        let is_real = path.canonicalize().is_ok_and(|real| real == path);
+        if is_real && add_guard(&path, COVERS_OWN).is_ok() {
+            guards.push(path);
+        }
     }
-    add_guard(path, COVERS_OWN)
+    guards
+}
+
+/// True if the directory that has this path belongs to a share.
+pub(super) fn is_inside_share(path: &Path) -> bool {
+    path.ancestors().skip(1).any(has_share)
 }
 
 /// Creates a directory and its parents. In a mount namespace of its own, those that are invented get a guard.
@@ -152,7 +162,7 @@ fn is_invented(dir: &Path) -> bool {
     entries.all(|entry| entry.is_ok_and(|entry| is_invented(&entry.path())))
 }
 
-fn is_guarded(dir: &Path) -> bool {
+pub(super) fn is_guarded(dir: &Path) -> bool {
     matches!(mode(dir), Some(INVENTED | COVERS_OWN))
         && rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS)
         && rustix::fs::statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))

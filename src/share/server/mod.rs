@@ -49,6 +49,8 @@ pub struct Options {
 /// What the guest reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
+    /// See [`Request::Guarded`].
+    Guarded(OsString),
     Mounted(Result<(), String>),
     /// Its programs see all changes from before this token was sent.
     CaughtUp(u8),
@@ -147,6 +149,7 @@ impl Connection {
         loop {
             let request = self.next_request()?;
             match &request {
+                Request::Guarded(path) => on_event(Event::Guarded(path.clone())),
                 Request::Mounted(outcome) => on_event(Event::Mounted(outcome.clone())),
                 Request::CaughtUp(token) => on_event(Event::CaughtUp(*token)),
                 _ => {}

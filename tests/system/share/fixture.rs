@@ -43,6 +43,16 @@ pub(super) fn shell(dir: &Path, script: &str) -> String {
     Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ")
 }
 
+/// From now on, this thread and those that it starts lack the system calls for mounts that Linux 5.2 has added.
+pub(super) fn simulate_old_kernel() {
+    use nix::libc::{ENOSYS, SYS_move_mount, SYS_open_tree};
+    use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+    let calls = [SYS_open_tree, SYS_move_mount].map(|call| (call, Vec::new())).into();
+    let missing = SeccompAction::Errno(ENOSYS.cast_unsigned());
+    let filter = SeccompFilter::new(calls, SeccompAction::Allow, missing, std::env::consts::ARCH.try_into().unwrap());
+    seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
+}
+
 /// A temporary directory that may have the guards of ended shares.
 struct Scratch {
     common: CommonFileSystem,
@@ -63,6 +73,8 @@ pub(super) struct Setup {
     pub(super) options: Options,
     uid: u32,
     is_common: bool,
+    /// Each mount moves this thread into a new mount namespace, as for a command.
+    pub(super) has_namespaces: bool,
 }
 
 impl Setup {
@@ -73,7 +85,7 @@ impl Setup {
                 .unwrap(),
             dir,
         });
-        let setup = Setup { scratch, options: Options::default(), uid: 0, is_common: true };
+        let setup = Setup { scratch, options: Options::default(), uid: 0, is_common: true, has_namespaces: false };
         fs::create_dir(setup.host()).unwrap();
         setup
     }
@@ -103,6 +115,10 @@ impl Setup {
 
     /// Shares only this subdirectory.
     pub(super) fn mount_part(&self, part: &str, name: &str) -> Mounted {
+        self.try_mount(part, name).unwrap()
+    }
+
+    pub(super) fn try_mount(&self, part: &str, name: &str) -> Result<Mounted, String> {
         let host = self.host().join(part).canonicalize().unwrap();
         let guest = self.host().with_file_name(name);
         let mut options = self.options.clone();
@@ -117,16 +133,29 @@ impl Setup {
         let (stream, control, server) = serve(&host, options, self.uid, move |event| drop(report.send(event)));
         let end = || File::from(OwnedFd::from(stream.try_clone().unwrap()));
         let mut share = Share::new(Start::receive(&mut end()).unwrap(), end(), end()).unwrap();
-        share.mount((0, 0), local, self.is_common.then_some(&self.scratch.common)).unwrap();
-        let threads = Some((std::thread::spawn(|| share.serve(Ok(()), || ())), server));
-        assert_eq!(events.recv(), Ok(Event::Mounted(Ok(()))));
-        Mounted { host, guest, stream, control: Some(control), events, threads, _scratch: self.scratch.clone() }
+        self.scratch.common.prepare(&share.start).unwrap();
+        if self.has_namespaces {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+        }
+        let outcome = share.mount((0, 0), local, self.is_common.then_some(&self.scratch.common));
+        let outcome = outcome.map_err(|error| error.to_string());
+        let threads = Some((std::thread::spawn(|| share.serve(outcome, || ())), server));
+        let (control, _scratch) = (Some(control), self.scratch.clone());
+        let mut mounted = Mounted { host, guest, guarded: Vec::new(), stream, control, events, threads, _scratch };
+        loop {
+            match mounted.events.recv().unwrap() {
+                Event::Guarded(path) => mounted.guarded.push(path.into()),
+                Event::Mounted(outcome) => return outcome.map(|()| mounted),
+                other => panic!("{other:?}"),
+            }
+        }
     }
 }
 
 pub(super) struct Mounted {
     pub(super) host: PathBuf,
     pub(super) guest: PathBuf,
+    pub(super) guarded: Vec<PathBuf>,
     stream: UnixStream,
     control: Option<PipeWriter>,
     events: mpsc::Receiver<Event>,

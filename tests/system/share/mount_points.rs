@@ -52,6 +52,12 @@ fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
 }
 
 #[test]
+fn an_old_kernel_also_keeps_files_from_that_mount_point() {
+    super::fixture::simulate_old_kernel();
+    the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot();
+}
+
+#[test]
 fn the_guest_can_end_a_share() {
     let mut share = Mounted::new();
     shell(&share.host, "echo x >../guest/file; umount ../guest");

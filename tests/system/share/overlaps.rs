@@ -1,6 +1,6 @@
 //! Several shares in one file system, which can have the same files.
 
-use super::fixture::{Mounted, Setup, shell};
+use super::fixture::{Mounted, Setup, shell, simulate_old_kernel};
 use crate::support::wait::wait_for;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -46,6 +46,27 @@ os.path.samefile(\"a/d/f\", \"b/f\") or (os.unlink(\"b/f\"), shutil.copy(\"a/d/f
         assert_eq!(shell(top(&outer), &format!("({command}) >&2 || true; cat host/d/f")), "kept", "{command}");
         inner.await_in(&outer);
     }
+}
+
+#[test]
+fn an_old_kernel_also_sees_one_file_at_both_paths() {
+    simulate_old_kernel();
+    no_program_puts_a_file_onto_itself_through_a_second_share();
+    each_share_keeps_its_options_and_ends_alone();
+    nested_shares_return_in_any_order_and_the_outer_one_takes_no_writes_for_the_inner();
+}
+
+#[test]
+fn an_old_kernel_mounts_a_share_in_the_namespace_of_a_command() {
+    simulate_old_kernel();
+    let mut setup = Setup::new();
+    setup.has_namespaces = true;
+    setup.options.mount.is_private = true;
+    let command = || {
+        let [outer, _inner] = two_shares(&setup);
+        shell(top(&outer), "test a/d/f -ef b/f; cp a/d/f b || cat host/d/f")
+    };
+    assert_eq!(std::thread::scope(|scope| scope.spawn(command).join().unwrap()), "kept");
 }
 
 #[test]
@@ -136,9 +157,34 @@ fn nested_shares_return_in_any_order_and_the_outer_one_takes_no_writes_for_the_i
 
     outer.cut();
     inner.await_end();
+    setup.mount_part("site", "guest").cut();
     let mut outer = setup.mount_part("site", "guest");
     assert_eq!(shell(top(&outer), write), "Read-only");
+    assert_eq!(outer.guarded, [outer.guest.join("uploads")]);
+
     setup.mount_part("up", "guest/uploads").end();
     assert_eq!(shell(top(&outer), "touch guest/uploads/own; ls host/site/uploads"), "own");
+    outer.end();
+    let mut outer = setup.mount_part("site", "guest");
+    assert!(outer.guarded.is_empty());
+    assert_eq!(shell(top(&outer), "rm -r guest/uploads; ls host/site"), "");
+    outer.end();
+}
+
+#[test]
+fn kept_shares_do_not_nest_if_the_guest_cannot_record_that() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    // A file takes the place of the directory of records.
+    shell(&setup.host(), "mkdir -p site/uploads up ../.private; touch up/photo ../.private/kept");
+    let refusal = |part, name| setup.try_mount(part, name).err().unwrap();
+    let mut inner = setup.mount_part("up", "guest/uploads");
+    assert!(refusal("site", "guest").contains("uploads inside another share needs a file in"));
+    assert_eq!(shell(&inner.guest, "ls"), "photo");
+    inner.end();
+    while rustix::mount::unmount(&inner.guest, rustix::mount::UnmountFlags::DETACH).is_ok() {}
+
+    let mut outer = setup.mount_part("site", "guest");
+    assert!(refusal("up", "guest/uploads").contains("uploads inside another share needs a file in"));
     outer.end();
 }

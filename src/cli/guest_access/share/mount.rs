@@ -11,6 +11,7 @@ use blixard_text::Code;
 use blixard_util::task::{Task, TaskKind};
 use std::io::{self, PipeWriter};
 use std::os::unix::net::UnixStream;
+use std::sync::mpsc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -20,7 +21,9 @@ static RELAY: TaskKind = TaskKind::new("share-relay");
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the guest may take to end what is left of its commands, and for its last writes.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-const REASON_CHARS_MAX: usize = 500;
+/// Limits of what a hostile guest can have printed.
+const GUEST_TEXT_CHARS_MAX: usize = 500;
+const GUARDED_PATHS_MAX: usize = 16;
 
 const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
     because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
@@ -39,6 +42,8 @@ pub(super) struct Mount {
     last_token: u8,
     relay: Task<Result<(), Failure>>,
     neighbours: Neighbours,
+    /// The directories in the share that wait for another share.
+    guarded: Vec<String>,
 }
 
 impl Mount {
@@ -54,7 +59,12 @@ impl Mount {
         let (session, version) = dial(client, vm, export, within).await?;
         let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
         let (events, last_event) = watch::channel(None);
-        let run = move |stream| server.run(stream, requests, |event| drop(events.send(Some(event))));
+        let (report_guarded, guarded) = mpsc::sync_channel(GUARDED_PATHS_MAX);
+        let on_event = move |event| match event {
+            Event::Guarded(path) => drop(report_guarded.try_send(printable(&path.to_string_lossy()))),
+            event => drop(events.send(Some(event))),
+        };
+        let run = move |stream| server.run(stream, requests, on_event);
         let mut mount = Mount {
             session: session.number.clone(),
             version,
@@ -64,13 +74,16 @@ impl Mount {
             last_token: 0,
             relay: RELAY.spawn(serve(session, run)),
             neighbours: Neighbours::announce(&export.dir, &export.mount, vm, version),
+            guarded: Vec::new(),
         };
         match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
             Some(Event::Mounted(Err(reason))) => {
-                let reason = String::from_iter(blixard_text::one_line(&reason).chars().take(REASON_CHARS_MAX));
-                Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {reason}")))
+                Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {}", printable(&reason))))
             }
-            Some(_) => Ok(mount),
+            Some(_) => {
+                mount.guarded.extend(guarded.try_iter().take(GUARDED_PATHS_MAX));
+                Ok(mount)
+            }
             None => Err(mount.failure().await),
         }
     }
@@ -82,6 +95,12 @@ impl Mount {
         }
         if self.neighbours.has_second_path() {
             warnings.push(SECOND_PATH.to_owned());
+        }
+        for path in &self.guarded {
+            warnings.push(format!(
+                "{path} is empty and read-only until the share with --keep returns there; if that has ended for good, \
+                 share any directory at that path and interrupt it"
+            ));
         }
         warnings
     }
@@ -165,6 +184,10 @@ async fn serve(
             relayed.and(thread.await.map_err(has_failed)?.map_err(has_failed))
         }
     }
+}
+
+fn printable(text_from_guest: &str) -> String {
+    String::from_iter(blixard_text::one_line(text_from_guest).chars().take(GUEST_TEXT_CHARS_MAX))
 }
 
 fn has_ended() -> Failure {

@@ -5,12 +5,14 @@
 //! Either side ends the share by closing their socket.
 
 use super::share_mount::{self, end_signals, wait_for_end_signal};
+use crate::fuse_driver;
 use crate::subprocess::OWN_BINARY;
 use blixard_share::mount::{CommonFileSystem, MountNamespace, Share};
 use blixard_share::protocol::{self, Start};
 use blixard_util::task::TaskKind;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -35,8 +37,14 @@ const ATTEMPTS_MAX: usize = 3;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(50);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The paths of a session's input, output and mount namespace, and whether that namespace is its own.
-type Session = (String, String, String, bool);
+/// What the daemon needs of a session's process. The paths are in /proc.
+#[derive(Serialize, Deserialize)]
+struct Session {
+    input: String,
+    output: String,
+    namespace: String,
+    has_own_namespace: bool,
+}
 
 /// A session's connection to the daemon, which has accepted its share.
 pub(super) struct Daemon(Arc<UnixStream>);
@@ -45,7 +53,7 @@ pub(super) struct Daemon(Arc<UnixStream>);
 pub(super) fn offer(key: u64, start: &Start, streams: [&File; 2], has_own_namespace: bool) -> io::Result<Daemon> {
     let process = format!("/proc/{}", std::process::id());
     let [input, output] = streams.map(|stream| format!("{process}/fd/{}", stream.as_raw_fd()));
-    let session: Session = (input, output, format!("{process}/ns/mnt"), has_own_namespace);
+    let session = Session { input, output, namespace: format!("{process}/ns/mnt"), has_own_namespace };
     let mut attempts = 0;
     loop {
         attempts += 1;
@@ -141,9 +149,11 @@ pub(super) fn run(key: &str) -> io::Result<()> {
 
 fn serve(socket: UnixStream, common: &CommonFileSystem) -> io::Result<()> {
     let socket = Arc::new(socket);
-    let (input, output, namespace, has_own_namespace): Session = protocol::receive(&mut &*socket)?;
+    let Session { input, output, namespace, has_own_namespace } = protocol::receive(&mut &*socket)?;
     let start = Start::receive(&mut &*socket)?;
     let share = Share::new(start, File::open(input)?, File::options().write(true).open(output)?)?;
+    let _reported_when_it_is_mounted = fuse_driver::load().and_then(|()| common.prepare(&share.start));
+    // The session enters the share's namespace after this answer.
     (&*socket).write_all(&[0])?;
 
     let served = share_mount::serve(share, Some(common), has_own_namespace, |share, proc| {
