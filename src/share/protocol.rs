@@ -170,6 +170,16 @@ pub(crate) fn is_shared_memory(name: &OsStr) -> bool {
     name.ends_with(b"-shm") || name == b"lock.mdb" || name.ends_with(b"mdb-lock")
 }
 
+/// What the user should know about a new mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Notice {
+    /// This path in the guest takes no writes until another share returns there.
+    Reserved(OsString),
+    CoversOwnFiles,
+    /// The covered files are those of the share that has the mount point.
+    CoversOuterShare,
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// The outcome of [`Message::Start`].
@@ -240,8 +250,8 @@ pub enum Request {
     CaughtUp(u8),
     /// Opens whichever file has the name, for reading, and asks for [`Reply::Opened`].
     OpenName(Place, Handle),
-    /// Comes before [`Request::Mounted`]. This path in the guest is empty and read-only until another share returns.
-    Guarded(OsString),
+    /// Comes before [`Request::Mounted`].
+    Notice(Notice),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

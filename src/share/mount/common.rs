@@ -15,14 +15,14 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::CWD;
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
-use rustix::mount::{mount_change, move_mount, open_tree, unmount};
+use rustix::mount::{mount_bind, mount_change, move_mount, open_tree, unmount};
 
 use super::file_system::{FileSystem, Layout};
 use super::kept::KeptPoints;
 use super::namespace::MountNamespace;
 use super::nodes::ShareNumber;
 use super::origin::Origin;
-use super::{mount_point, old_kernel};
+use super::{mount_point, own_mount};
 use crate::protocol::{Start, hashed_id};
 
 pub struct CommonFileSystem {
@@ -30,7 +30,7 @@ pub struct CommonFileSystem {
     point: PathBuf,
     home: MountNamespace,
     proc: File,
-    pub(super) kept: KeptPoints,
+    pub(super) kept: Arc<KeptPoints>,
     state: Mutex<State>,
     /// Held while a share is mounted for all processes, so that it sees which others it will cover.
     mounting: Mutex<()>,
@@ -55,13 +55,13 @@ impl CommonFileSystem {
     pub fn new(point: PathBuf, records: PathBuf) -> io::Result<CommonFileSystem> {
         let proc = File::open("/proc")?;
         let home = MountNamespace::of_this_thread(&proc)?;
-        let kept = KeptPoints(records);
+        let kept = Arc::new(KeptPoints::open(records));
         Ok(CommonFileSystem { point, home, proc, kept, state: Mutex::default(), mounting: Mutex::default() })
     }
 
     /// Call this before a share gets a namespace of its own. An old kernel cannot add the root to that later.
     pub fn prepare(&self, start: &Start) -> io::Result<()> {
-        if old_kernel::lacks_open_tree()
+        if is_kernel_old()
             && let Some(origin) = Origin::of_share(&start.spec)
         {
             self.file_system(start, &origin)?;
@@ -108,27 +108,21 @@ impl CommonFileSystem {
         Ok(state.file_system.insert(Arc::new(file_system)).clone())
     }
 
-    /// `target` is in the namespace of this thread. The share appears with a guard on each path of `guarded`. Returns
-    /// a second mount of the share, which has no guards and is attached nowhere.
-    pub(super) fn bind(
-        &self,
-        share: ShareNumber,
-        origin: &Origin,
-        target: &Path,
-        guarded: &[PathBuf],
-    ) -> io::Result<OwnedFd> {
+    /// `target` is in the namespace of this thread. Returns a second mount of the share, which is attached nowhere.
+    pub(super) fn bind(&self, share: ShareNumber, origin: &Origin, target: &Path) -> io::Result<OwnedFd> {
         let mut source = self.point.join(share.to_string());
         source.extend(origin.names());
-        if old_kernel::lacks_open_tree() {
-            return old_kernel::bind(&source, target, guarded);
+        if is_kernel_old() {
+            // This namespace has the root too.
+            mount_bind(source, target)?;
+            return own_mount::copy_mount(target);
         }
         let (public, own) = self.home.visit(&self.proc, || {
             let mut state = self.state.lock();
             self.attach_root(&mut state)?;
-            mount_point::guard_for_shares(&source, guarded);
-            let public = clone_mount(&source, OpenTreeFlags::AT_RECURSIVE);
-            let own = clone_mount(&source, OpenTreeFlags::empty());
-            let root = clone_mount(&self.point, OpenTreeFlags::empty())?;
+            let public = clone_mount(&source);
+            let own = clone_mount(&source);
+            let root = clone_mount(&self.point)?;
             unmount(&self.point, UnmountFlags::DETACH)?;
             state.detached_root = Some(root);
             Ok((public?, own?))
@@ -157,9 +151,14 @@ impl Drop for CommonFileSystem {
     }
 }
 
+/// Linux before 5.2 cannot move a mount between namespaces.
+fn is_kernel_old() -> bool {
+    open_tree(CWD, "/", OpenTreeFlags::OPEN_TREE_CLOEXEC).is_err()
+}
+
 /// A bind mount that is attached nowhere yet.
-fn clone_mount(path: &Path, flags: OpenTreeFlags) -> io::Result<OwnedFd> {
-    Ok(open_tree(CWD, path, flags | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
+fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
+    Ok(open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
 }
 
 fn attach(mount: &OwnedFd, path: &Path) -> io::Result<()> {

@@ -1,6 +1,7 @@
 //! The operations on a share's files. Each asks the server only for what the replica cannot answer.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -9,6 +10,7 @@ use std::time::Duration;
 use fuser::Errno;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
+use super::kept::KeptPoints;
 use super::link::{Link, Recipient};
 use super::prefetch::is_small_file;
 use super::replica::{Contents, Inode, Open};
@@ -23,6 +25,8 @@ const DIRECTORY_BYTES_PER_LOOKUP: u64 = 4 << 10;
 
 pub(super) struct Files {
     pub(super) link: Arc<Link>,
+    /// The mount point of a share that can have others inside it, and the records of those.
+    nesting: Option<(PathBuf, Arc<KeptPoints>)>,
     last_handle: AtomicU64,
     /// The readers of small files that the server does not know of.
     unheld: Mutex<BTreeMap<Handle, FileId>>,
@@ -34,9 +38,10 @@ pub(super) type LockedInode<'a> = MappedMutexGuard<'a, Inode>;
 
 impl Files {
     /// Also returns the work of a thread. It has the server hold the files that stay open, which the user may delete.
-    pub(super) fn new(link: Arc<Link>) -> (Arc<Files>, impl FnOnce()) {
+    pub(super) fn new(link: Arc<Link>, nesting: Option<(PathBuf, Arc<KeptPoints>)>) -> (Arc<Files>, impl FnOnce()) {
         let (on_unheld, wakeups) = sync_channel(1);
-        let files = Arc::new(Files { link, last_handle: AtomicU64::new(0), unheld: Mutex::default(), on_unheld });
+        let files =
+            Arc::new(Files { link, nesting, last_handle: AtomicU64::new(0), unheld: Mutex::default(), on_unheld });
         let weak = Arc::downgrade(&files);
         let hold_slow_readers = move || {
             for files in wakeups.iter().map_while(|()| weak.upgrade()) {
@@ -140,9 +145,31 @@ impl Files {
         Ok(self.link.state().replica.find(place))
     }
 
+    /// Makes a request, unless it would write where another share belongs.
+    pub(super) fn call_unless_reserved(&self, request: Request) -> Result<Reply, Errno> {
+        let is_reserved = match &request {
+            Request::Rename { from, to, .. } => self.is_reserved(from) || self.is_reserved(to),
+            Request::Create(place, _)
+            | Request::Remove { place, .. }
+            | Request::Open { target: Target::Named(place, _), writes: true, .. }
+            | Request::Set { target: Target::Named(place, _), .. } => self.is_reserved(place),
+            _ => false,
+        };
+        if is_reserved {
+            return Err(Errno::EROFS);
+        }
+        self.link.call(request)
+    }
+
+    fn is_reserved(&self, place: &Place) -> bool {
+        let Some((mount_point, kept)) = &self.nesting else { return false };
+        let path = self.link.state().replica.path(place);
+        path.is_some_and(|path| kept.reserves(mount_point, &path))
+    }
+
     pub(super) fn create(&self, place: Place, new: NewFile) -> Result<FileId, Errno> {
         self.enter(place.dir)?;
-        self.link.call(Request::Create(place.clone(), new))?;
+        self.call_unless_reserved(Request::Create(place.clone(), new))?;
         self.find(&place)?.ok_or(Errno::ESTALE)
     }
 
@@ -159,7 +186,7 @@ impl Files {
     pub(super) fn unlink(&self, place: &Place, request: Request) -> Result<(), Errno> {
         let unlinked = self.find(place)?;
         self.hold_readers(|_, id| Some(id) == unlinked);
-        self.link.call(request).map(drop)
+        self.call_unless_reserved(request).map(drop)
     }
 
     pub(super) fn open(&self, id: FileId, writes: bool) -> Result<Handle, Errno> {
@@ -241,7 +268,8 @@ impl Files {
     }
 
     fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
-        let open = |through| self.link.call(Request::Open { target: self.target(id, through)?, handle, writes });
+        let open =
+            |through| self.call_unless_reserved(Request::Open { target: self.target(id, through)?, handle, writes });
         let pin = if writes { None } else { self.inode(id)?.pin() };
         match open(pin) {
             // The pin has just expired.

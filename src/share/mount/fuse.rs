@@ -99,7 +99,7 @@ impl Filesystem for Router {
             };
         }
         let set = share.files.target(id, handle.map(|handle| handle.0)).and_then(|target| {
-            share.files.link.call(Request::Set {
+            share.files.call_unless_reserved(Request::Set {
                 target,
                 mode,
                 size,

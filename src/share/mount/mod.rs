@@ -15,7 +15,6 @@ mod move_guard;
 mod names;
 mod namespace;
 mod nodes;
-mod old_kernel;
 mod origin;
 mod own_mount;
 mod pins;
@@ -31,7 +30,6 @@ mod system_call;
 
 use std::fs::File;
 use std::io::{self, BufReader};
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -40,7 +38,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use crate::protocol::{Place, ROOT, Request, Start};
+use crate::protocol::{Notice, Place, ROOT, Request, Start};
 pub use common::CommonFileSystem;
 use file_system::{FileSystem, Layout};
 use files::Files;
@@ -78,7 +76,7 @@ pub struct Share {
     mount_point: Option<MountPoint>,
     member: Option<Member>,
     /// Set for a share that all processes see, in a common file system.
-    kept: Option<KeptPoints>,
+    kept: Option<Arc<KeptPoints>>,
     /// The guest's programs expect the share to return.
     is_lost: bool,
 }
@@ -118,6 +116,9 @@ impl Share {
             _ => None,
         };
         let path = self.mount_point.insert(MountPoint::prepare(&spec)?).path.clone();
+        if let Some(common) = common.filter(|_| !spec.is_private) {
+            self.record(common.kept.clone(), &path)?;
+        }
         let proc = local.proc.clone();
         let local = self.local_directories(&path, local)?;
         let input = self.input.take().ok_or(Errno::BUSY)?;
@@ -144,7 +145,7 @@ impl Share {
         file_system.shares.add(member.number, frontend);
         file_system.start()?;
         let own_root = match common {
-            Some((common, origin)) => self.bind(common, member.number, origin, &path)?,
+            Some((common, origin)) => common.bind(member.number, origin, &path)?,
             None => own_mount::copy_mount(&path)?,
         };
         self.own_mount.attach(own_root);
@@ -152,6 +153,9 @@ impl Share {
             rustix::mount::mount_remount(&path, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
         }
         drop(mounting);
+        for notice in self.notices(&path) {
+            let _has_ended = self.link.send(&[Request::Notice(notice)], Recipient::Nobody);
+        }
 
         // No lookup announces a watcher of the root.
         let _reported_at_its_use = files.enter(ROOT);
@@ -162,33 +166,31 @@ impl Share {
         self.follow_mount_table(MountTable::open(&proc)?, path, member)
     }
 
-    fn bind(
-        &mut self,
-        common: &CommonFileSystem,
-        number: ShareNumber,
-        origin: &Origin,
-        path: &Path,
-    ) -> io::Result<OwnedFd> {
-        if self.start.spec.is_private {
-            return common.bind(number, origin, path, &[]);
+    fn record(&mut self, kept: Arc<KeptPoints>, path: &Path) -> io::Result<()> {
+        if let Some(mount_point) = &mut self.mount_point {
+            mount_point.was_abandoned |= kept.contains(path);
         }
-        self.kept = Some(common.kept.clone());
-        if self.start.spec.extras.is_kept
-            && let Err(error) = common.kept.add(path)
-            && mount_point::is_inside_share(path)
-        {
-            // Any other share works without its record, so that a full or read-only disk does not stop it.
-            return Err(error);
+        let kept = self.kept.insert(kept);
+        if !self.start.spec.extras.is_kept {
+            return Ok(());
         }
-        let awaited = common.kept.below(path);
-        let own_root = common.bind(number, origin, path, &awaited)?;
-        for point in awaited {
-            let point = path.join(point);
-            if mount_point::is_guarded(&point) {
-                let _has_ended = self.link.send(&[Request::Guarded(point.into())], Recipient::Nobody);
-            }
+        match kept.add(path) {
+            // Such a share has its seal, and a full or read-only disk must not stop it.
+            Err(_) if !mount_point::is_inside_share(path) => Ok(()),
+            added => added,
         }
-        Ok(own_root)
+    }
+
+    fn notices(&self, path: &Path) -> Vec<Notice> {
+        let spec = &self.start.spec;
+        let Some(kept) = self.kept.as_ref().filter(|_| !spec.is_read_only) else { return Vec::new() };
+        let mut notices = Vec::from_iter(kept.below(path).into_iter().map(|point| Notice::Reserved(point.into())));
+        // The guard is in place, so no program can add a file after this.
+        if spec.extras.is_kept && mount_point::covers_files(path) {
+            let is_nested = mount_point::is_inside_share(path);
+            notices.push(if is_nested { Notice::CoversOuterShare } else { Notice::CoversOwnFiles });
+        }
+        notices
     }
 
     fn local_directories(&self, base: &Path, files: LocalFiles) -> io::Result<Vec<Arc<LocalDirectory>>> {
@@ -211,7 +213,8 @@ impl Share {
         move_guard: Option<MoveGuard>,
     ) -> io::Result<Frontend> {
         let own_mount = self.own_mount.clone();
-        let (files, hold_slow_readers) = Files::new(self.link.clone());
+        let nesting = self.kept.clone().map(|kept| (path.to_owned(), kept));
+        let (files, hold_slow_readers) = Files::new(self.link.clone(), nesting);
         self.end_after(hold_slow_readers)?;
         let (locks, serve_locks) = Locks::new(files.clone(), own_mount.clone());
         self.end_after(serve_locks)?;

@@ -6,6 +6,7 @@
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -27,7 +28,7 @@ const COVERS_OWN: u32 = 0o1555;
 pub(super) struct MountPoint {
     pub(super) path: PathBuf,
     is_private: bool,
-    /// A lost share had left its guard or its seal, which a mount that fails must keep.
+    /// A lost share had left its guard, its seal or its record, which a mount that fails must keep.
     pub(super) was_abandoned: bool,
 }
 
@@ -93,18 +94,11 @@ pub(super) fn clear(path: &Path) {
     let _is_read_only = seal::remove(path);
 }
 
-/// Guards each of these paths below `base` until a share has been mounted there and has ended. Returns the guards.
-pub(super) fn guard_for_shares(base: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
-    let mut guards = Vec::new();
-    for path in paths {
-        let path = base.join(path);
-        // A symbolic link would lead to the guest's own files.
-        let is_real = path.canonicalize().is_ok_and(|real| real == path);
-        if is_real && add_guard(&path, COVERS_OWN).is_ok() {
-            guards.push(path);
-        }
-    }
-    guards
+/// True if the directory below the mounts at this path has anything but invented directories.
+pub(super) fn covers_files(path: &Path) -> bool {
+    let Ok(covered) = seal::open_covered(path) else { return false };
+    let Ok(entries) = fs::read_dir(format!("/proc/self/fd/{}", covered.as_raw_fd())) else { return false };
+    entries.flatten().any(|entry| !is_invented(&entry.path()))
 }
 
 /// True if the directory that has this path belongs to a share.
@@ -162,7 +156,7 @@ fn is_invented(dir: &Path) -> bool {
     entries.all(|entry| entry.is_ok_and(|entry| is_invented(&entry.path())))
 }
 
-pub(super) fn is_guarded(dir: &Path) -> bool {
+fn is_guarded(dir: &Path) -> bool {
     matches!(mode(dir), Some(INVENTED | COVERS_OWN))
         && rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS)
         && rustix::fs::statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))

@@ -43,7 +43,7 @@ pub(super) fn remove(mount_point: &Path) -> Result<()> {
 }
 
 /// Opens the directory below all that is mounted on it: a clone of its parent's mount has no submounts.
-fn open_covered(path: &Path) -> Result<OwnedFd> {
+pub(super) fn open_covered(path: &Path) -> Result<OwnedFd> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Err(Errno::INVAL.into()) };
     let parent = match open_tree(CWD, parent, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC) {
         Err(Errno::NOSYS) => return uncover_and_open(path),

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Request, Target, hashed_id};
+use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Notice, Request, Target, hashed_id};
 use feed::Feed;
 use git_locks::GitLocks;
 pub use hiding::{Pattern, PatternError};
@@ -49,8 +49,7 @@ pub struct Options {
 /// What the guest reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// See [`Request::Guarded`].
-    Guarded(OsString),
+    Notice(Notice),
     Mounted(Result<(), String>),
     /// Its programs see all changes from before this token was sent.
     CaughtUp(u8),
@@ -149,7 +148,7 @@ impl Connection {
         loop {
             let request = self.next_request()?;
             match &request {
-                Request::Guarded(path) => on_event(Event::Guarded(path.clone())),
+                Request::Notice(notice) => on_event(Event::Notice(notice.clone())),
                 Request::Mounted(outcome) => on_event(Event::Mounted(outcome.clone())),
                 Request::CaughtUp(token) => on_event(Event::CaughtUp(*token)),
                 _ => {}

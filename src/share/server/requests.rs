@@ -30,7 +30,7 @@ pub(super) fn is_write(request: &Request) -> bool {
         | Request::Remove { .. }
         | Request::Rename { .. } => true,
         Request::Mounted(_)
-        | Request::Guarded(_)
+        | Request::Notice(_)
         | Request::List(_)
         | Request::Stat(_)
         | Request::Fetch(_)
@@ -49,7 +49,7 @@ pub(super) fn is_write(request: &Request) -> bool {
 
 pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> io::Result<Reply> {
     match request {
-        Request::Mounted(_) | Request::Guarded(_) | Request::CaughtUp(_) => {}
+        Request::Mounted(_) | Request::Notice(_) | Request::CaughtUp(_) => {}
         Request::List(target) => list(feed, target)?,
         Request::Stat(target) => feed.report_file(&feed.scope.find(target)?, Cause::Host)?,
         Request::Fetch(target) => fetch(feed, locks, target)?,

@@ -1,7 +1,7 @@
 //! A server and a real mount in this process.
 
 use blixard::share::mount::{CommonFileSystem, LocalFiles, Share};
-use blixard::share::protocol::Start;
+use blixard::share::protocol::{Notice, Start};
 use blixard::share::server::{CatchUp, Event, Options, Server};
 use rustix::mount::{UnmountFlags, unmount};
 use std::fs::{self, File};
@@ -141,10 +141,10 @@ impl Setup {
         let outcome = outcome.map_err(|error| error.to_string());
         let threads = Some((std::thread::spawn(|| share.serve(outcome, || ())), server));
         let (control, _scratch) = (Some(control), self.scratch.clone());
-        let mut mounted = Mounted { host, guest, guarded: Vec::new(), stream, control, events, threads, _scratch };
+        let mut mounted = Mounted { host, guest, notices: Vec::new(), stream, control, events, threads, _scratch };
         loop {
             match mounted.events.recv().unwrap() {
-                Event::Guarded(path) => mounted.guarded.push(path.into()),
+                Event::Notice(notice) => mounted.notices.push(notice),
                 Event::Mounted(outcome) => return outcome.map(|()| mounted),
                 other => panic!("{other:?}"),
             }
@@ -155,7 +155,7 @@ impl Setup {
 pub(super) struct Mounted {
     pub(super) host: PathBuf,
     pub(super) guest: PathBuf,
-    pub(super) guarded: Vec<PathBuf>,
+    pub(super) notices: Vec<Notice>,
     stream: UnixStream,
     control: Option<PipeWriter>,
     events: mpsc::Receiver<Event>,

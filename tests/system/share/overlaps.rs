@@ -2,6 +2,7 @@
 
 use super::fixture::{Mounted, Setup, shell, simulate_old_kernel};
 use crate::support::wait::wait_for;
+use blixard::share::protocol::Notice;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
@@ -160,23 +161,68 @@ fn nested_shares_return_in_any_order_and_the_outer_one_takes_no_writes_for_the_i
     setup.mount_part("site", "guest").cut();
     let mut outer = setup.mount_part("site", "guest");
     assert_eq!(shell(top(&outer), write), "Read-only");
-    assert_eq!(outer.guarded, [outer.guest.join("uploads")]);
+    assert_eq!(outer.notices, [Notice::Reserved(outer.guest.join("uploads").into())]);
 
     setup.mount_part("up", "guest/uploads").end();
     assert_eq!(shell(top(&outer), "touch guest/uploads/own; ls host/site/uploads"), "own");
     outer.end();
     let mut outer = setup.mount_part("site", "guest");
-    assert!(outer.guarded.is_empty());
+    assert!(outer.notices.is_empty());
     assert_eq!(shell(top(&outer), "rm -r guest/uploads; ls host/site"), "");
     outer.end();
+}
+
+#[test]
+fn the_outer_share_takes_no_writes_after_the_user_has_replaced_the_inner_mount_point() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    shell(&setup.host(), "mkdir -p site/uploads up");
+    let outer = setup.mount_part("site", "guest");
+    let mut inner = setup.mount_part("up", "guest/uploads");
+    shell(&outer.host, "mv uploads old; mkdir uploads; rmdir old");
+    outer.await_changes();
+    shell(&outer.guest, "ls uploads");
+    inner.await_end();
+    // The inner share has left no guard.
+    while rustix::mount::unmount(&inner.guest, rustix::mount::UnmountFlags::DETACH).is_ok() {}
+    shell(&outer.host, "echo old >uploads/log; touch page");
+    outer.await_changes();
+    for write in ["echo new >>log", "touch new", "mkdir -p a/b", "rm log", "mv log ..", "mv ../page .", "chmod 0 log"] {
+        let refusal = shell(&outer.guest.join("uploads"), &format!("({write}) 2>&1 | grep -o Read-only"));
+        assert_eq!(refusal, "Read-only", "{write}");
+    }
+    assert_eq!(shell(&outer.host, "ls uploads; cat uploads/log"), "log old");
+    assert_eq!(setup.mount_part("up", "guest/uploads").notices, [Notice::CoversOuterShare]);
+}
+
+#[test]
+fn an_invented_mount_point_inside_a_share_takes_no_writes_after_a_clean_end() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    shell(&setup.host(), "mkdir site up");
+    let mut inner = setup.mount_part("up", "guest/uploads");
+    let outer = setup.mount_part("site", "guest");
+    assert!(!outer.notices.contains(&Notice::CoversOwnFiles), "it covers only the invented directory");
+    inner.await_end();
+    setup.mount_part("up", "guest/uploads").end();
+    assert_eq!(shell(&outer.guest, "touch uploads/late 2>&1 | grep -o Read-only"), "Read-only");
+}
+
+#[test]
+fn the_first_mount_of_a_kept_share_reports_the_files_that_it_covers() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    shell(&setup.host(), "mkdir ../guest; touch ../guest/early");
+    let mut share = setup.mount("guest");
+    assert_eq!(share.notices, [Notice::CoversOwnFiles]);
+    share.end();
 }
 
 #[test]
 fn kept_shares_do_not_nest_if_the_guest_cannot_record_that() {
     let mut setup = Setup::new();
     setup.options.mount.extras.is_kept = true;
-    // A file takes the place of the directory of records.
-    shell(&setup.host(), "mkdir -p site/uploads up ../.private; touch up/photo ../.private/kept");
+    shell(&setup.host(), "mkdir -p site/uploads up; touch up/photo; rmdir ../.private/kept");
     let refusal = |part, name| setup.try_mount(part, name).err().unwrap();
     let mut inner = setup.mount_part("up", "guest/uploads");
     assert!(refusal("site", "guest").contains("uploads inside another share needs a file in"));

@@ -100,9 +100,10 @@ ready dev:/app
 
 # A command sees each share with that share's options, and with what is mounted inside it.
 $ mkdir site/uploads ../up; echo decoy >site/uploads/a; echo photo >../up/a; blixard share ../up dev:/www/uploads --keep >$SCRATCH/nested 2>&1 & up=$!; eventually grep ready $SCRATCH/nested
-$ fails blixard share site dev:/www; grep -c . $SCRATCH/nested
+$ fails blixard share site dev:/www; cat $SCRATCH/nested
 blixard: ...another share is mounted there
-1
+blixard: warning: the share covers files of the share around it...
+ready dev:/www/uploads
 $ cpu 'cat /www/uploads/a; touch build/made; test ! -e /app/build && echo separate' -u 0 --local build; kill $up; wait $up
 photo
 separate
@@ -120,8 +121,8 @@ $ rm -r lib; mkdir lib; touch lib/new; eventually blixard exec dev -- test -e /e
 $ start 'touch .git/index.lock; sleep 1d'; eventually test -e .git/index.lock; blixard kill dev >/dev/null; wait $!; test ! -e .git/index.lock
 blixard: ...
 [exit 125 0]
-$ blixard start dev >/dev/null; eventually grep 'covers files' $SCRATCH/share; blixard exec dev -- ls /etc/acpi; kill $share; wait $share
-new
+$ blixard start dev >/dev/null; eventually blixard exec dev -- test -e /etc/acpi/new; eventually awk '/^ready/ { n++ } END { exit n != 3 }' $SCRATCH/share; kill $share; wait $share; grep -c 'covers files' $SCRATCH/share
+3
 $ blixard share lib dev:/www --keep >$SCRATCH/kept 2>&1 & share=$!; eventually grep ready $SCRATCH/kept
 $ blixard kill dev >/dev/null; eventually grep again $SCRATCH/kept; kill $share; wait $share
 [exit 1]

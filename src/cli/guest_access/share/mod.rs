@@ -79,11 +79,12 @@ impl Share {
             if !self.keep {
                 return Err(failure);
             }
+            let version = mount.version;
             drop(mount);
             warn(format!("{failure}; mounting the directory again; restart the guest's programs that had it open"));
             (mount, _connection) = tokio::select! {
                 () = signals.recv() => return Err(Failure::GuestAccess(NOT_UNMOUNTED.to_owned())),
-                remounted = remount(&connect, &vm, &export) => remounted?,
+                remounted = remount(&connect, &vm, &export, version) => remounted?,
             };
         }
     }

@@ -5,10 +5,11 @@ use crate::guest_access::dial;
 use blixard_client::Cluster;
 use blixard_client::internal::Session;
 use blixard_command::failure::Failure;
-use blixard_share::protocol::Version;
+use blixard_share::protocol::{Notice, Version};
 use blixard_share::server::{CatchUp, Event, Neighbours};
 use blixard_text::Code;
 use blixard_util::task::{Task, TaskKind};
+use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeWriter};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
@@ -23,7 +24,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits of what a hostile guest can have printed.
 const GUEST_TEXT_CHARS_MAX: usize = 500;
-const GUARDED_PATHS_MAX: usize = 16;
+const NOTICES_MAX: usize = 16;
 
 const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
     because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
@@ -42,8 +43,9 @@ pub(super) struct Mount {
     last_token: u8,
     relay: Task<Result<(), Failure>>,
     neighbours: Neighbours,
-    /// The directories in the share that wait for another share.
-    guarded: Vec<String>,
+    /// In the guest.
+    path: OsString,
+    pub(super) notices: Vec<Notice>,
 }
 
 impl Mount {
@@ -59,9 +61,9 @@ impl Mount {
         let (session, version) = dial(client, vm, export, within).await?;
         let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
         let (events, last_event) = watch::channel(None);
-        let (report_guarded, guarded) = mpsc::sync_channel(GUARDED_PATHS_MAX);
+        let (report_notice, notices) = mpsc::sync_channel(NOTICES_MAX);
         let on_event = move |event| match event {
-            Event::Guarded(path) => drop(report_guarded.try_send(printable(&path.to_string_lossy()))),
+            Event::Notice(notice) => drop(report_notice.try_send(notice)),
             event => drop(events.send(Some(event))),
         };
         let run = move |stream| server.run(stream, requests, on_event);
@@ -74,14 +76,15 @@ impl Mount {
             last_token: 0,
             relay: RELAY.spawn(serve(session, run)),
             neighbours: Neighbours::announce(&export.dir, &export.mount, vm, version),
-            guarded: Vec::new(),
+            path: export.mount.path.clone(),
+            notices: Vec::new(),
         };
         match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
             Some(Event::Mounted(Err(reason))) => {
                 Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {}", printable(&reason))))
             }
             Some(_) => {
-                mount.guarded.extend(guarded.try_iter().take(GUARDED_PATHS_MAX));
+                mount.notices.extend(notices.try_iter().take(NOTICES_MAX));
                 Ok(mount)
             }
             None => Err(mount.failure().await),
@@ -96,12 +99,7 @@ impl Mount {
         if self.neighbours.has_second_path() {
             warnings.push(SECOND_PATH.to_owned());
         }
-        for path in &self.guarded {
-            warnings.push(format!(
-                "{path} is empty and read-only until the share with --keep returns there; if that has ended for good, \
-                 share any directory at that path and interrupt it"
-            ));
-        }
+        warnings.extend(self.notices.iter().map(|notice| describe(notice, &self.path)));
         warnings
     }
 
@@ -183,6 +181,25 @@ async fn serve(
             drop(relay);
             relayed.and(thread.await.map_err(has_failed)?.map_err(has_failed))
         }
+    }
+}
+
+fn describe(notice: &Notice, mount_point: &OsStr) -> String {
+    let mount_point = mount_point.display();
+    match notice {
+        Notice::Reserved(path) => format!(
+            "{} takes no writes until its share with --keep returns; if that has ended for good, share any directory \
+             at that path and interrupt it",
+            printable(&path.to_string_lossy())
+        ),
+        Notice::CoversOwnFiles => format!(
+            "the share covers files on the guest's own disk, in {mount_point}; a service that has started before the \
+             share may have written them, and may still use them; they reappear when you interrupt this command"
+        ),
+        Notice::CoversOuterShare => format!(
+            "the share covers files of the share around it, in {mount_point}; they are in that share's directory, and \
+             a service may have written them while this share was not mounted"
+        ),
     }
 }
 

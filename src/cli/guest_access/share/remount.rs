@@ -8,6 +8,7 @@ use blixard_client::internal::Session;
 use blixard_client::view::VmState;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::warn;
+use blixard_share::protocol::{Notice, Version};
 use blixard_text::Code;
 use blixard_util::backoff::Backoff;
 use std::time::Duration;
@@ -21,13 +22,14 @@ pub(super) async fn remount(
     connect: impl AsyncFn() -> Result<Cluster, Failure>,
     vm: &str,
     export: &Export,
+    last_version: Version,
 ) -> Result<(Mount, Cluster), Failure> {
     let mut backoff = REMOUNT_BACKOFF;
     let mut last_reason = String::new();
     loop {
         sleep(backoff.next_delay()).await;
         let failure = match connect().await {
-            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export)).await {
+            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export, last_version)).await {
                 Ok(Some(mount)) => return Ok((mount, client)),
                 Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
                 Err(failure) => failure,
@@ -46,24 +48,26 @@ pub(super) async fn remount(
 }
 
 /// None if the VM is gone.
-async fn mount_when_ready(client: &Cluster, vm: &str, export: &Export) -> Result<Option<Mount>, Failure> {
+async fn mount_when_ready(
+    client: &Cluster,
+    vm: &str,
+    export: &Export,
+    last_version: Version,
+) -> Result<Option<Mount>, Failure> {
     if client.vm(vm).find().await?.is_none() {
         return Ok(None);
     }
     client.vm(vm).until(|status| status.state == VmState::Running && status.guest_ready).await?;
-    let covers_files = !export.mount.is_read_only && has_files(client, vm, export).await.unwrap_or(false);
-    let mount = Mount::start(client, vm, export, None).await?;
-    if covers_files {
-        warn(format!(
-            "the share covers files on the guest's own disk, in {}; a service that has started before the share may \
-             have written them, and may still use them; they reappear when you interrupt this command",
-            export.mount.path.display()
-        ));
+    // A newer agent reports this itself.
+    let must_look = last_version == Version::One && !export.mount.is_read_only;
+    let covers_files = must_look && has_files(client, vm, export).await.unwrap_or(false);
+    let mut mount = Mount::start(client, vm, export, None).await?;
+    if covers_files && mount.version == Version::One {
+        mount.notices.push(Notice::CoversOwnFiles);
     }
     Ok(Some(mount))
 }
 
-/// After a reboot the mount point takes no new files, but those that the guest had there are writable.
 async fn has_files(client: &Cluster, vm: &str, export: &Export) -> Result<bool, Failure> {
     let path = export.mount.path.to_string_lossy();
     let session = Session::start_script(client, vm, r#"ls -A "$1" 2>/dev/null | head -n 1"#, &[&path]).await?;
