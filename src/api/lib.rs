@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod call;
+pub mod document;
 pub mod lines;
 pub mod report;
 pub mod view;

@@ -1,6 +1,7 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
 use super::{spec_file, userdata};
+use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, print_array, print_error};
@@ -158,9 +159,13 @@ pub(super) async fn write(
     let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
     let wait_file = WaitFile::open_if_requested(client, dir, wait).await?;
     file.write(0, &data).await.map_err(at(path))?;
+    let name = path.rsplit('/').next().unwrap_or_default();
+    if takes_document(name) {
+        file.write(CONFIRM_OFFSET, &[]).await.map_err(at(path))?;
+    }
     // Closing a job's `in` file ends its input, and closing these others commits them.
-    match path.rsplit('/').next() {
-        Some("in" | "userdata" | "value" | "data" | "disk" | "routes") => file.close().await.map_err(at(path))?,
+    match name {
+        "in" | "userdata" | "value" | "data" | "disk" | "routes" => file.close().await.map_err(at(path))?,
         _ => drop(file),
     }
     warnings::after_write(client, path, &data).await;

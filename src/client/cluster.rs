@@ -104,6 +104,7 @@ impl Cluster {
     pub async fn write(&self, path: &str, data: impl AsRef<[u8]>) -> Result<(), Error> {
         let file = File::open(self, path, open::WRITE_ONLY).await?;
         file.write(data.as_ref()).await?;
+        file.confirm().await?;
         file.raw.close().await.map_err(|error| Error::at(path, error))
     }
 }

@@ -1,6 +1,7 @@
 //! An open file of the tree, whose errors have its path.
 
 use crate::{Cluster, Code, Error};
+use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_ninep::client::error_log::explain;
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
@@ -39,6 +40,17 @@ impl File {
 
     pub(crate) async fn write(&self, data: &[u8]) -> Result<(), Error> {
         match self.raw.write(0, data).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(with_message(&self.cluster, &self.path, error).await),
+        }
+    }
+
+    /// Fails if this file takes a document, and has only a part of one. The close could not report that.
+    pub(crate) async fn confirm(&self) -> Result<(), Error> {
+        if !takes_document(self.path.rsplit('/').next().unwrap_or_default()) {
+            return Ok(());
+        }
+        match self.raw.write(CONFIRM_OFFSET, &[]).await {
             Ok(()) => Ok(()),
             Err(error) => Err(with_message(&self.cluster, &self.path, error).await),
         }

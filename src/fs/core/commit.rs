@@ -4,7 +4,8 @@
 //! when the value is whole, and records errors in `err`. Its [`Sink`] only stores and commits the data.
 
 use super::handles::{OpenContext, not_open_for};
-use blixard_fs_tree::{CONFIRM_OFFSET, Completion, Handle};
+use blixard_api::document::CONFIRM_OFFSET;
+use blixard_fs_tree::{Completion, Handle};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::future::ready;

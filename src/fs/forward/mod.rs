@@ -9,9 +9,10 @@ pub(super) mod peer_pool;
 
 use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
+use blixard_api::document::CONFIRM_OFFSET;
 use blixard_engine_state::rules::RULES_STORED_INPUT;
 use blixard_engine_state::{DiskKey, Image, Node, NodeId, NodeRole, VmId, VolumeId};
-use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, CONFIRM_OFFSET, Completion, Handle, OpenMode, StreamRequest};
+use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
 use blixard_text::{Code, Refusal};

@@ -3,7 +3,8 @@
 //! The tree accepts every write that more data could still make valid. If the data ends there, only the close can tell
 //! the writer. The tree answers an empty write with the outcome.
 
-use blixard_fs_tree::{CONFIRM_OFFSET, Completion, Handle};
+use blixard_api::document::CONFIRM_OFFSET;
+use blixard_fs_tree::{Completion, Handle};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -7,10 +7,8 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use blixard_api::call::Outcome;
-use blixard_fs_tree::{
-    BlockingKind, CONFIRM_OFFSET, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree,
-    takes_document,
-};
+use blixard_api::document::{CONFIRM_OFFSET, takes_document};
+use blixard_fs_tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};

@@ -208,9 +208,6 @@ pub trait Handle: Send + Sync {
 
 /// An empty write at this offset means [`Handle::abort_upload`]. Unlike the call, it passes through 9P.
 pub const ABORT_OFFSET: u64 = 0xB4 << 56;
-/// An empty write at this offset fails if the data that was written so far would not be saved. The file stays open for
-/// more. See [`takes_document`].
-pub const CONFIRM_OFFSET: u64 = 0xB5 << 56;
 
 /// Whether the writable file of this name gets a new value at its close, and cannot tell by itself if that is complete.
 pub fn is_replaced_at_close(name: &str) -> bool {
@@ -230,11 +227,6 @@ pub fn ends_mid_line(data: &[u8]) -> bool {
 /// Whether the file of this name joins the chunks of a text, and drops a last chunk that ends inside a line.
 pub fn joins_chunks(name: &str) -> bool {
     name == "routes"
-}
-
-/// Whether the writable file of this name takes one document, and answers a write at [`CONFIRM_OFFSET`].
-pub fn takes_document(name: &str) -> bool {
-    matches!(name, "state" | "userdata" | "efivars" | "tpm")
 }
 
 /// The result of an open.

@@ -154,6 +154,8 @@ fn a_copy_of_an_incomplete_file_fails_at_its_close() {
             let error = fails(&node, &format!("f=vms/web/{file}; {copy}"));
             assert!(error.contains("Invalid argument"), "{file}: {copy}: {error}");
         }
+        let error = fails(&node, &format!("blixard write vms/web/{file} < ../cut"));
+        assert!(error.contains("the file is truncated") || error.contains("invalid YAML"), "{file}: {error}");
     }
     assert_eq!(node.read("vms/web/userdata"), "#!/bin/true\n");
     assert!(node.read("err").contains("invalid UEFI variables: the file is truncated"), "{}", node.read("err"));
