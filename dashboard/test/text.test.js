@@ -127,8 +127,8 @@ test("a VM's rows stand for its attributes, and only a changed list is sent", ()
 });
 
 test("pasted lines become variables", () => {
-  const rows = pastedVariables("# note\r\nA=1=2\n\nB=\n");
-  assert.deepEqual(rows.map(({ name, value }) => [name, value]), [["A", "1=2"], ["B", ""]]);
+  const rows = pastedVariables("# note\r\nA=1=2\n\nb.c=\n");
+  assert.deepEqual(rows.map(({ name, value }) => [name, value]), [["A", "1=2"], ["b.c", ""]]);
   assert.deepEqual(pastedVariables("NAME"), []);
 });
 

@@ -30,7 +30,8 @@ pub fn parse(text: &str, environment: fn(&str) -> Option<String>) -> Result<EnvF
     let mut file = EnvFile::default();
     let mut lines = split_lines(text).into_iter();
     while let Some(Line { text, end, number }) = lines.next() {
-        let line = text.trim_start();
+        // Each of two concatenated files may start with a byte order mark.
+        let line = text.trim_start_matches('\u{feff}').trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
@@ -95,10 +96,11 @@ fn split_lines(file: &str) -> Vec<Line<'_>> {
 fn split(line: &str) -> Option<(&str, Option<&str>)> {
     let line =
         line.strip_prefix("export").and_then(|rest| rest.strip_prefix([' ', '\t'])).map_or(line, str::trim_start);
-    let rest = line.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
-    let name = line.strip_suffix(rest).filter(|name| !name.is_empty())?;
+    let rest = line.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "_.-".contains(c));
+    let name = line.strip_suffix(rest).filter(|name| !name.is_empty() && !name.starts_with(['.', '-']))?;
     if rest.trim().is_empty() {
-        return Some((name, None));
+        // A word with a dot or a dash is more likely the rest of a value.
+        return (!name.contains(['.', '-'])).then_some((name, None));
     }
     let spaced = || rest.trim_start().strip_prefix('=').or_else(|| rest.strip_prefix(": ")).map(str::trim);
     Some((name, Some(rest.strip_prefix('=').or_else(spaced)?)))
@@ -178,8 +180,16 @@ mod tests {
     }
 
     #[test]
+    fn a_name_may_have_dots_and_dashes_or_follow_a_byte_order_mark() {
+        let file = parse("discovery.type=single-node\n\u{feff}x-y=1", |_| None).unwrap();
+        assert_eq!(Vec::from_iter(file.variables.keys()), ["discovery.type", "x-y"]);
+    }
+
+    #[test]
     fn errors_name_the_line() {
-        for text in ["A=1\nB C", "A=1\rB C", "A=1\n=2", "A=1\nB='2\nC=3", "A=1\nB='2' x\nC='3'"] {
+        for text in
+            ["A=1\nb.c", "A=1\n--b=2", "A=1\nB C", "A=1\rB C", "A=1\n=2", "A=1\nB='2\nC=3", "A=1\nB='2' x\nC='3'"]
+        {
             assert!(parse(text, |_| None).unwrap_err().starts_with("line 2: invalid"), "{text}");
         }
     }

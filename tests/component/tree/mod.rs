@@ -34,6 +34,7 @@ mod tokens;
 mod uncommitted;
 mod usage;
 mod users;
+mod variables;
 mod writes;
 
 #[test]

@@ -47,7 +47,7 @@ export function rowsOfVm(env, spec) {
 /** The rows for pasted `NAME=VALUE` lines. None unless all lines have that form. @param {string} text */
 export function pastedVariables(text) {
   const lines = text.split(/[\r\n]+/).filter((line) => line.trim() !== "" && !line.startsWith("#"));
-  if (!lines.every((line) => /^\w+=/.test(line))) return [];
+  if (!lines.every((line) => /^\w[\w.-]*=/.test(line))) return [];
   return lines.map((line) => line.split("=")).map(([name, ...parts]) => variableRow({ name, value: parts.join("=") }));
 }
 

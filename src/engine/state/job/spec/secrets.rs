@@ -89,7 +89,7 @@ impl Syntax<ThinVec<JobSecret>> for SecretList {
                 let message = format!("invalid secret=: a variable name has at most {VARIABLE_BYTES_MAX} bytes");
                 return Err(Refusal::invalid(message));
             }
-            check_variable(attribute, variable)?;
+            check_variable(attribute, variable, &[])?;
             name::check(name)?;
             if !seen.insert(variable) {
                 return Err(Refusal::invalid(format!("invalid secret=: the variable {variable} is given twice")));

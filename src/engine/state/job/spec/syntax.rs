@@ -1,13 +1,16 @@
 //! The kinds of value of job attributes. VMs share some of them.
 
-use crate::JobId;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::rules::RULES_CALLS;
+use crate::{ENTRY_FORMAT_MIN, JobId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use serde_json::{Value, json};
 use std::fmt;
 use thin_vec::ThinVec;
 
+/// Images such as Elasticsearch take their settings as `discovery.type=single-node`.
+const ENV_PUNCTUATION: &[char] = &['.', '-'];
 /// The limit on the total length of a command's arguments.
 const ARGV_BYTES_MAX: usize = 16_384;
 /// The most arguments in a command.
@@ -128,7 +131,7 @@ impl Syntax<ThinVec<(String, String)>> for Environment {
         if !env.is_sorted_by(|(a, _), (b, _)| a < b) {
             return Err(Refusal::invalid("invalid env=: the variables must be sorted by name and unique"));
         }
-        env.iter().try_for_each(|(name, _)| check_variable("env", name))
+        env.iter().try_for_each(|(name, _)| check_variable("env", name, ENV_PUNCTUATION))
     }
 
     fn print(&self, env: &ThinVec<(String, String)>, line: &mut Printer<'_>) -> fmt::Result {
@@ -181,14 +184,21 @@ fn check_no_nul(text: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Accepts IEEE 1003.1 variable names, except the reserved `BLIXARD_` ones that describe the job.
-pub(super) fn check_variable(attribute: &str, name: &str) -> Result<(), Refusal> {
-    let legal = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    let starts_legally = name.bytes().next().is_some_and(|b| !b.is_ascii_digit());
+/// The rules that these names need.
+pub(crate) fn env_since(env: &[(String, String)]) -> u8 {
+    if env.iter().any(|(name, _)| name.contains(ENV_PUNCTUATION)) { RULES_CALLS } else { ENTRY_FORMAT_MIN }
+}
+
+/// Accepts IEEE 1003.1 variable names, except the reserved `BLIXARD_` ones that describe the job. `punctuation` may
+/// follow the first character.
+pub(super) fn check_variable(attribute: &str, name: &str, punctuation: &[char]) -> Result<(), Refusal> {
+    let legal = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || punctuation.contains(&c));
+    let starts_legally = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
     if !legal || !starts_legally {
+        let further = String::from_iter(punctuation.iter().map(|c| format!(", '{c}'")));
         return Err(Refusal::invalid(format!(
-            "invalid {attribute}='{}': a variable name consists of letters, digits and '_' and cannot start with a \
-             digit, as in A=1",
+            "invalid {attribute}='{}': a variable name consists of letters, digits{further} and '_', and starts with \
+             a letter or '_', as in A=1",
             shown(name)
         )));
     }

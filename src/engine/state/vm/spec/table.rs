@@ -84,7 +84,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         settable!(memory_bytes, Size { range: MEMORY_BYTES, unit: UNIT_BYTES }),
         "guest memory; in all sizes, G, GB and GiB alike are powers of 1,024",
     )
-    .default_text("256M, or 1G with a disk image")
+    .default_text("256M, or 1G with a disk or container image")
     .at_next_start(),
     row(
         "disk",

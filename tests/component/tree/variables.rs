@@ -1,0 +1,30 @@
+//! The names of `env=`.
+
+use super::harness::Cluster;
+use blixard::engine::state::rules::RULES_VOLUME_LIFECYCLE;
+use blixard::text::Code;
+
+const WRITES: [(&str, &str); 3] = [
+    ("vms/new", "image=tiny env=discovery.type=single-node"),
+    ("vms/1/ctl", "set env=x-y=1"),
+    ("jobs/new", "cmd=true at=1h env=a.b=1"),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_may_have_dots_and_dashes() {
+    let cluster = Cluster::new().await;
+    for (path, line) in WRITES {
+        cluster.write(path, line).await.unwrap();
+    }
+    cluster.write("vms/1/ctl", "set env+=discovery.type=a env+=b-=2 env-=x-y").await.unwrap();
+    assert!(cluster.read("vms/1/spec").await.contains(r"env='b-=2\ndiscovery.type=a'"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn such_a_name_waits_for_the_upgrade_of_all_nodes() {
+    let cluster = Cluster::with_rules(RULES_VOLUME_LIFECYCLE).await;
+    cluster.create_vm("image=tiny").await;
+    for (path, line) in WRITES {
+        assert_eq!(cluster.write(path, line).await.unwrap_err().code, Code::Again, "{line}");
+    }
+}
