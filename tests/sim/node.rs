@@ -14,6 +14,7 @@ use crate::recovery::backups;
 use crate::recovery::source::SimBackupSource;
 use crate::tree_client::Client;
 use crate::upstream::SimUpstream;
+use crate::user_client::UserClient;
 use crate::world::World;
 use blixard::engine::adapters::SimulatedAdapter;
 use blixard::engine::agent::lease::expiry;
@@ -325,6 +326,11 @@ async fn run_daemon(
     }
     let tree = Client::new(server);
     handles.tree().replace(tree.clone());
+    if world.config.disables_user {
+        tokio::spawn(
+            UserClient { world: world.clone(), node: index, tree: tree.clone(), engine: engine.clone() }.run(),
+        );
+    }
     if world.config.extends_leases {
         tokio::spawn(crate::clients::extend_leases(world.clone(), index, tree.clone()));
     }

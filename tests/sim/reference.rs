@@ -10,6 +10,7 @@ use crate::placement_oracle::PlacementOracle;
 use crate::queue_oracle::QueueOracle;
 use crate::recovery::oracle::RecoveryOracle;
 use crate::schedule_oracle::ScheduleOracle;
+use crate::user_oracle::UserOracle;
 use crate::world::World;
 use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId, VmReport};
 use blixard::engine::{Engine, Events};
@@ -50,6 +51,7 @@ pub struct Reference {
     pub jobs: JobOracle,
     pub queues: QueueOracle,
     pub schedules: ScheduleOracle,
+    pub users: UserOracle,
     /// All events, in order.
     events: Vec<Event>,
 }
@@ -155,6 +157,9 @@ impl Reference {
         }
         if let Ok(replies) = outcome {
             self.calls.follow(&before, &self.state, entry);
+            for violation in self.users.check_accepted(&self.state, entry) {
+                world.violation(format!("entry {seq}: {violation}"));
+            }
             for (command, reply) in entry.commands.iter().zip(replies) {
                 self.check_command(world, &before, entry, command, &reply);
             }

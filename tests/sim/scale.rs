@@ -77,6 +77,7 @@ pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
         is_large: true,
         resident_jobs: None,
         extends_leases: false,
+        disables_user: false,
         migration: None,
         recovery: None,
     };

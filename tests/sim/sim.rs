@@ -36,6 +36,8 @@ mod settle;
 mod store;
 mod tree_client;
 mod upstream;
+mod user_client;
+mod user_oracle;
 mod vm_processes;
 mod world;
 

@@ -47,6 +47,8 @@ pub struct WorldConfig {
     pub resident_jobs: Option<u64>,
     /// Whether the nodes get `extend-lease`.
     pub extends_leases: bool,
+    /// Whether a user who owns VMs is disabled and enabled.
+    pub disables_user: bool,
     /// Set if the hypervisors support live migration.
     pub migration: Option<MigrationConfig>,
     pub recovery: Option<RecoveryConfig>,
@@ -105,6 +107,7 @@ impl World {
                 resident_jobs: crate::eviction::resident_jobs(seed),
                 // In few seeds, because long leases make expiries rare.
                 extends_leases: seed.is_multiple_of(10),
+                disables_user: seed % 11 == 2,
                 migration: (scenario != Scenario::Cluster).then(|| MigrationConfig::new(&mut random, has_volumes)),
                 recovery: (scenario == Scenario::Recovery).then(|| RecoveryConfig::new(&mut random, nodes + workers)),
             },

@@ -47,6 +47,7 @@ pub fn run(seed: u64, scenario: Scenario, printed: bool) -> Report {
             is_large: false,
             resident_jobs: None,
             extends_leases: false,
+            disables_user: false,
             migration: None,
             recovery: None,
         },

@@ -43,7 +43,9 @@ $ fails blixard set a.copy host=shop.example; fails as bob new vms image=tiny ho
 $ blixard set site public=no; blixard set a.copy public=yes; (cd $REPOSITORY/dashboard; nsenter -t $outside -n node test/names.js); blixard delete -f a.copy
 
 # A stream passes at once, and ends with its user.
-$ get site.apps.example/stream "${ann[@]}" -N >$SCRATCH/stream 2>/dev/null & eventually grep first $SCRATCH/stream; echo delete >users/ann/ctl; fails wait $!
+$ stream() { rm -f $SCRATCH/stream; get site.apps.example/stream "${ann[@]}" -N >$SCRATCH/stream 2>/dev/null & eventually grep first $SCRATCH/stream; }
+$ stream; blixard user disable ann; fails wait $!; blixard user enable ann; eventually get site.apps.example -f "${ann[@]}"
+$ stream; echo delete >users/ann/ctl; fails wait $!
 
 # One address cannot take all connections.
 $ blixard set site public=yes users=; (ulimit -n 2000; for _ in {1..1030}; do exec {fd}<>/dev/tcp/127.0.0.1/443; done; cat <&$fd; get 80-1.apps.example)

@@ -127,6 +127,33 @@ start_dependent() {
         call dependent 'delete force=yes' && cat vms/g/wait
 }
 
+# lock_out ARGUMENT...: this command must end Ann's access to g, and her session in a running guest.
+lock_out() {
+    local session status=0
+    as ann whoami && blixard set g users=ann && as ann show g >/dev/null || return
+    if has vms/g state running; then
+        rm -f "$SCRATCH/session"
+        as ann exec -n -u root g -- sh -c 'PATH=$PATH:/.blixard; echo open; sleep 300' >"$SCRATCH/session" &
+        session=$!
+        eventually grep -q open "$SCRATCH/session" || return
+    fi
+    blixard "$@" || return
+    if [ -n "$session" ]; then
+        wait "$session" || status=$?
+        # 124 is a timeout.
+        [ "$status" != 0 ] && [ "$status" != 124 ] || return
+    fi
+    ! as ann show g
+}
+
+disable_and_enable() { lock_out user disable ann && blixard user enable ann && end_sharing; }
+
+revoke_and_issue() {
+    lock_out ca revoke ann && rm "$SCRATCH/ann.pem" && blixard ca issue ann --out "$SCRATCH/ann.pem" && end_sharing
+}
+
+end_sharing() { as ann show g >/dev/null && blixard set g users=; }
+
 # tell_self LINE
 tell_self() { inside "exec 3<>/n/blixard/self/call; echo $1 >&3; grep -x done <&3" && cat sync; }
 

@@ -169,7 +169,7 @@ fn a_short_walk() {
         vms attach,daemon killed,vms resume,vms set defaults,vms remove-snapshot newest,vms suspend,vms migrate,\
         vms resume,guest driver,guest gateway,\
         vms snapshot memory,guest discard,volumes set,vms revert memory,vms migrate,guest reboot,\
-        vms pause,vms revert memory,volumes set,vms resume";
+        vms pause,vms revert memory,volumes set,vms resume,users disable,users revoke";
     play("tiny", std::env::var("BLIXARD_WALK").as_deref().unwrap_or(fixed).split(',').map(named).collect());
 }
 

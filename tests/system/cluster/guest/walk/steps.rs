@@ -143,6 +143,8 @@ pub const STEPS: &[Step] = &[
         !vm.devices.has_volume
     })
     .when(|vm| !vm.devices.has_volume),
+    step("users disable", "disable_and_enable", |_| true),
+    step("users revoke", "revoke_and_issue", |_| true),
     step("guest write", "fill BLOCK LETTER", |vm| vm.write(vm.letter())),
     step("guest discard", "discard BLOCK", |vm| vm.write(0)),
     step("guest reboot", "reboot_from_inside", |vm| {
