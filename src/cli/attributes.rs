@@ -125,9 +125,11 @@ fn replace_flag(root: &Command, words: &mut Vec<OsString>, error: clap::Error) -
         let Some(near) = nearest_attribute(name, &Vec::from_iter(docs.iter().map(|doc| &*doc.name))) else {
             return Err(error);
         };
-        return Err(command
-            .clone()
-            .error(error.kind(), format!("unexpected argument '{flag}': did you mean '--{near}'?")));
+        let mut message = format!("unexpected argument '{flag}': did you mean '--{near}'?");
+        if matches!(*path, [.., "launch"]) {
+            message += " A container's own arguments go after '--'.";
+        }
+        return Err(command.clone().error(error.kind(), message));
     }
     let next = texts.get(position + 1).filter(|next| !next.starts_with("--"));
     let is_switch = doc.is_some_and(|doc| doc.form == "yes|no");

@@ -87,6 +87,12 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("list", "--format -c -o --output --no-trunc", COLUMNS),
     ("list", "-q --quiet", "'blixard list --columns name' prints the names; 'stop' and 'delete' take --all"),
     ("list", "-f --filter", "give conditions, as in 'blixard list state=running tag=prod'"),
+    ("show", ANY, "'blixard list name=VM --columns address' prints single values; jq can pick from --json"),
+    ("set", "-e", "env+=NAME=VALUE adds a variable, and env-=NAME removes one"),
+    ("set", "-p", "publish+=8080:80 adds a port, and publish-=8080:80 removes it"),
+    ("set", "-v", "mount+=VOLUME:/PATH adds a mount, and mount-=VOLUME removes it"),
+    ("vm create", "--env-file --userdata", "'blixard launch' takes this flag"),
+    ("user create", "--out --days", "'blixard user add NAME --out FILE' creates a user with an identity"),
     ("show", "-f --format", "'blixard show VM --json' prints JSON, from which jq can pick"),
     ("start", "-a --attach -i", "start it, and then run 'blixard logs -f VM' or 'blixard console VM'"),
     ("stop", "-t --time", "--grace 10s is how long the guest may take"),
@@ -131,8 +137,10 @@ const TIPS: &[(&str, &str, &str)] = &[
 
 /// The tip for this very word. `path` has the names of the command and its subcommand.
 pub(super) fn find(path: &[&str], word: &str) -> Option<&'static str> {
-    let name = path.strip_prefix(&["vm"]).unwrap_or(path).join(" ");
-    let row = TIPS.iter().find(|(command, words, _)| *command == name && words.split(' ').any(|known| known == word));
+    let names = [path.join(" "), path.strip_prefix(&["vm"]).unwrap_or(path).join(" ")];
+    let is_for_command = |command: &str| names.iter().any(|name| name == command);
+    let row =
+        TIPS.iter().find(|(command, words, _)| is_for_command(command) && words.split(' ').any(|one| one == word));
     row.map(|(_, _, tip)| *tip)
 }
 
@@ -220,6 +228,7 @@ mod tests {
         assert!(error("vm ip web").contains("--columns name,address"));
         assert!(error("secret zzz").contains("expected one of: create, set"));
         assert!(error("zzz").contains("'blixard -h'"));
+        assert!(error("launch redis db redis-server --port 7000").contains("arguments go after '--'"));
         assert!(error("lanch").contains("'launch'"));
         assert!(!error("exec -Z web sh").contains("as a value"));
         assert!(error("write file -Z").contains("use '-- -Z'"));
