@@ -4,7 +4,7 @@ use super::files::{self, WaitTimeout};
 use super::{context, guest_access, history, image, jobs, secret, specs, vms};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
-use blixard_command::output::{print, print_error};
+use blixard_command::output::{print, print_error, warn};
 use blixard_command::text::cat;
 use blixard_ninep::client::{ClientOptions, NodeList};
 use clap::{Args, Subcommand};
@@ -68,14 +68,23 @@ impl ConnectArgs {
     pub(super) fn as_arguments(&self) -> Result<Vec<String>, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
         let program = std::env::current_exe().map_err(Failure::Runtime)?;
-        let identity = options.identity.map(std::path::absolute).transpose().map_err(Failure::Runtime)?;
+        let identity = options.identity.filter(|_| nodes.uses_tls());
+        let identity = identity.map(std::path::absolute).transpose().map_err(Failure::Runtime)?;
         let identity = identity.map(|path| format!("--identity={}", path.display()));
         Ok([program.display().to_string(), format!("--at={nodes}")].into_iter().chain(identity).collect())
+    }
+
+    /// An identity in the environment may well be meant only for other clusters.
+    fn has_identity_flag(&self) -> bool {
+        self.identity.is_some() && self.identity != std::env::var_os("BLIXARD_IDENTITY").map(PathBuf::from)
     }
 
     /// Connects to the first node that answers.
     pub async fn connect(&self, large_messages: bool) -> Result<Cluster, Failure> {
         let (nodes, options) = self.resolve(None).map_err(Failure::Context)?;
+        if self.has_identity_flag() && !nodes.uses_tls() {
+            warn(format!("{nodes} knows you by your uid, so --identity has no effect; add --at HOST to use it"));
+        }
         nodes
             .connect(&ClientOptions { large_messages, ..options })
             .await

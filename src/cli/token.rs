@@ -5,6 +5,7 @@ use blixard_client::view::{Role, User};
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, print_array};
 use blixard_command::text::quote_attribute;
+use blixard_command::warnings;
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, columns::Table, name};
@@ -83,6 +84,7 @@ pub(super) async fn run(client: &Cluster, command: &TokenCommand) -> Result<(), 
             let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(for_user(user, &path))?;
             file.write(0, (words.join(" ") + "\n").as_bytes()).await.map_err(at(&path))?;
             let token = file.read_all().await.map_err(at(&path))?;
+            warnings::of_disabled_user(client, user).await;
             if *json {
                 let object = serde_json::json!({ "user": user, "token": String::from_utf8_lossy(&token).trim() });
                 return print(format!("{object}\n").as_bytes());

@@ -31,6 +31,7 @@ pub async fn after_write(client: &Cluster, path: &str, text: &[u8]) {
         ["images", "new"] => of_images(text),
         ["jobs", "new"] => of_constraints(client, text, "need").await,
         ["users", "new"] => of_users(client, text).await,
+        ["users", user, "ctl"] => of_plans_of(client, user).await,
         ["vms", vm, "ctl"] => {
             let new_name = values(text, "name").pop_first();
             of_vms(client, text, [new_name.as_deref().unwrap_or(vm)]).await;
@@ -59,6 +60,27 @@ async fn of_users(client: &Cluster, text: &[u8]) {
                 "user '{name}' inherits {inherited} of a deleted user with that name; if this is another person, run \
                  'blixard user delete {name}' and choose another name"
             ));
+        }
+    }
+}
+
+pub async fn of_disabled_user(client: &Cluster, name: &str) {
+    let user: view::User = client.view(&format!("users/{name}")).await.unwrap_or_default();
+    if user.disabled {
+        warn(format!("user '{name}' is disabled, so this works only after 'blixard user enable {name}'"));
+    }
+}
+
+/// A plan runs with its owner's rights, so a change to that user can stop the backups.
+pub async fn of_plans_of(client: &Cluster, user: &str) {
+    let found = client.find::<view::User>(&format!("users/{user}")).await.unwrap_or_default();
+    if found.is_some_and(|user| user.role == view::Role::Admin && !user.disabled) {
+        return;
+    }
+    let plans: Vec<view::Plan> = client.list("backups").await.unwrap_or_default();
+    for plan in plans.iter().filter(|plan| plan.owner == user) {
+        for warning in &plan.warnings {
+            warn(format!("plan '{}': {warning}", plan.name));
         }
     }
 }

@@ -82,7 +82,9 @@ impl Delete {
         if let Some(loss) = kind.loss.as_ref().filter(|_| !self.yes) {
             confirm_deletion(all.iter().map(|found| format!("{}, with {loss}", found.label)))?;
         }
-        Ok(for_each(&all, async |found| Ok(client.call(&found.directory, verb).await.map(drop)?)).await)
+        let exit_code = for_each(&all, async |found| Ok(client.call(&found.directory, verb).await.map(drop)?)).await;
+        warn_of_plans(client, kind, &all).await;
+        Ok(exit_code)
     }
 }
 
@@ -92,7 +94,9 @@ impl Verb {
         if names.is_empty() {
             return Err(NO_NAME);
         }
-        if attrs.is_empty() && matches!(verb, "set" | "revert" | "remove-snapshot") {
+        // Any `set` makes its writer the plan's owner.
+        let takes_plan_over = verb == "set" && kind.directory == "backups";
+        if attrs.is_empty() && matches!(verb, "set" | "revert" | "remove-snapshot") && !takes_plan_over {
             return Err(NO_ATTRIBUTE);
         }
         let all = match find_all(client, kind, names).await {
@@ -105,7 +109,9 @@ impl Verb {
         if forget::gives_up_disks(kind, verb) {
             forget::announce(client, kind, names, self.yes).await?;
         }
-        Ok(for_each(&all, async |found| self.send(client, found, verb, attrs).await).await)
+        let exit_code = for_each(&all, async |found| self.send(client, found, verb, attrs).await).await;
+        warn_of_plans(client, kind, &all).await;
+        Ok(exit_code)
     }
 
     async fn send(&self, client: &Cluster, found: &Found, verb: &str, attrs: &[String]) -> Result<(), Failure> {
@@ -128,6 +134,15 @@ impl Verb {
         call.warnings().iter().for_each(warn);
         let timed_out = format!("timed out: the change is recorded, but {object} does not have it yet; see its status");
         Ok(outcome.map_err(|_| Failure::Object(timed_out))??)
+    }
+}
+
+async fn warn_of_plans(client: &Cluster, kind: &Kind, changed: &[Found]) {
+    if kind.directory != "users" {
+        return;
+    }
+    for user in changed {
+        warnings::of_plans_of(client, &user.label).await;
     }
 }
 

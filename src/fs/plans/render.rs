@@ -7,7 +7,7 @@ use crate::core::table::RequestContext;
 use crate::core::views::{build, cell, non_empty, owned, strings};
 use blixard_api::view;
 use blixard_engine_state::backup::Task;
-use blixard_engine_state::{Plan, PlanId, State};
+use blixard_engine_state::{AccessTarget, Permission, Plan, PlanId, State};
 use blixard_fs_tree::gone;
 use blixard_text::attrs::AttrLine;
 use blixard_text::{Refusal, columns::Table, duration, kv::KeyValues, time::rfc3339, yes_no};
@@ -51,6 +51,13 @@ fn view(state: &State, plan: &Plan) -> view::Plan {
     let spec = &plan.spec;
     let mut warnings = strings(&plan.warnings);
     warnings.extend(plan.check_has_node(state).err().map(|refusal| refusal.message));
+    if !state.may(&plan.owner, AccessTarget::Cluster, Permission::Administer) {
+        warnings.push(format!(
+            "its runs will fail, because its owner '{}' is disabled or no longer an admin; check its settings, and \
+             take it over with 'blixard plan set {}'",
+            plan.owner, plan.name
+        ));
+    }
     build!(view::Plan {
         name: plan.name.to_string(),
         state: state_of(plan).into(),

@@ -285,8 +285,8 @@ pub fn describe_disconnect(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match tls {
         Some(Error::AlertReceived(alert)) => format!(
-            "the server rejected this identity ({alert:?}): it may be revoked, expired or from another cluster; see \
-             the server's log"
+            "the server rejected this identity ({alert:?}): it may be revoked, expired or from another cluster, or \
+             its user may be disabled; see the server's log"
         ),
         _ => error.to_string(),
     }

@@ -135,9 +135,10 @@ impl Runner {
         };
         let outcome = match self.is_admin(&plan.owner) {
             true => self.work(&plan, &plan.owner, action, Purpose::Run(task, run)).await,
-            false => {
-                Err(format!("user '{}' is no longer an admin; write 'set' to its ctl to take it over", plan.owner))
-            }
+            false => Err(format!(
+                "user '{}' is disabled or no longer an admin; take the plan over with 'blixard plan set {}'",
+                plan.owner, plan.name
+            )),
         };
         self.report(&plan, (task, run), PlanReport::Ended { error: outcome.err() }).await;
     }
