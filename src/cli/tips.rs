@@ -92,7 +92,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("set", "-p", "publish+=8080:80 adds a port, and publish-=8080:80 removes it"),
     ("set", "-v", "mount+=VOLUME:/PATH adds a mount, and mount-=VOLUME removes it"),
     ("vm create", "--env-file --userdata", "'blixard launch' takes this flag"),
-    ("user create", "--out --days", "'blixard user add NAME --out FILE' creates a user with an identity"),
+    ("users create", "--out --days", "'blixard user add NAME --out FILE' creates a user with an identity"),
     ("show", "-f --format", "'blixard show VM --json' prints JSON, from which jq can pick"),
     ("start", "-a --attach -i", "start it, and then run 'blixard logs -f VM' or 'blixard console VM'"),
     ("stop", "-t --time", "--grace 10s is how long the guest may take"),
