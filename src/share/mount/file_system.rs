@@ -13,13 +13,12 @@ use fuser::{Config, INodeNo, Notifier, Session, SessionACL};
 use parking_lot::Mutex;
 
 use super::fuse::Router;
-use super::mount_point::FS_TYPE;
 use super::move_guard::Examinations;
 use super::nodes::{KernelCache, Node, ShareNumber};
 use super::origin::ShareMount;
 use super::replies::Replies;
 use super::shares::Shares;
-use super::{MOUNT_FLAGS, THREAD};
+use super::{FS_TYPE, MOUNT_FLAGS, THREAD};
 use crate::protocol::{DATA_BYTES_MAX, ROOT, Start, Version};
 
 /// The requests that can wait for the server at once.

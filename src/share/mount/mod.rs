@@ -27,6 +27,7 @@ mod shares;
 mod staging;
 mod stream;
 mod system_call;
+mod uncovered;
 
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -64,6 +65,8 @@ use stream::Stream;
 
 static THREAD: TaskKind = TaskKind::new("share");
 
+const FS_TYPE: &str = "fuse.blixard-share";
+const GUARD_SOURCE: &str = "blixard-guard";
 const MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOATIME);
 
 /// Dropping it unmounts the share, and fails the requests of those who still use it.
@@ -299,10 +302,12 @@ impl Drop for Share {
         }
         if let Some(mount_point) = &self.mount_point {
             mount_point.unmount(flags, !self.is_lost);
-            if let Some(kept) = &self.kept
-                && !self.is_lost
-            {
-                kept.remove(&mount_point.path);
+            if let Some(kept) = &self.kept {
+                if !self.is_lost {
+                    kept.remove(&mount_point.path);
+                }
+                // The shares inside this one have gone with it.
+                kept.below(&mount_point.path).iter().for_each(|point| mount_point::guard_until_return(point));
             }
         }
         self.own_mount.detach();

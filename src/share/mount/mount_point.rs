@@ -6,7 +6,6 @@
 use std::ffi::CString;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -15,10 +14,9 @@ use rustix::fs::{FsWord, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 
-use super::seal;
+use super::{FS_TYPE, GUARD_SOURCE, seal, uncovered};
 use crate::protocol::MountSpec;
 
-pub(super) const FS_TYPE: &str = "fuse.blixard-share";
 const TMPFS: FsWord = 0x0102_1994;
 /// The sticky bit means nothing in this mode, so it marks an invented directory, also after a reboot.
 const INVENTED: u32 = 0o1755;
@@ -42,17 +40,13 @@ impl MountPoint {
         create(path, spec.is_private)?;
         let path = path.canonicalize()?;
         check_is_free(&path, spec.is_private)?;
-        let was_abandoned = is_guarded(&path) || seal::exists(&path);
-        // An earlier share may have left a guard, or a parent may have one.
-        if !is_guarded(&path) {
-            if is_invented(&path) {
-                add_guard(&path, INVENTED)?;
-            } else if !spec.is_read_only {
-                add_guard(&path, COVERS_OWN)?;
-            }
+        let is_sealed = || uncovered::on_disk(&path, |path| Ok(seal::exists(path))).unwrap_or(false);
+        let was_abandoned = !spec.is_private && (is_guarded(&path) || is_sealed());
+        if !spec.is_read_only || is_invented(&path) {
+            guard(&path)?;
         }
         if spec.extras.is_kept && !spec.is_read_only {
-            let _has_no_attributes = seal::add(&path);
+            let _has_no_attributes = uncovered::on_disk(&path, create_and_seal);
         }
         Ok(MountPoint { path, is_private: spec.is_private, was_abandoned })
     }
@@ -66,7 +60,7 @@ impl MountPoint {
         if !is_clean_end || self.is_private {
             return;
         }
-        let _is_read_only = seal::remove(&self.path);
+        let _is_read_only = uncovered::on_disk(&self.path, seal::remove);
         if is_guarded(&self.path) && mode(&self.path) == Some(COVERS_OWN) {
             let _gone_already = unmount(&self.path, UnmountFlags::DETACH);
         }
@@ -83,7 +77,7 @@ pub(super) fn check_is_free(path: &Path, is_private: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the share at this path with its guard and its seal, which another share is about to make unreachable.
+/// Removes the share at this path with its guard, which another share is about to make unreachable.
 pub(super) fn clear(path: &Path) {
     if !has_share(path) || unmount(path, UnmountFlags::DETACH).is_err() {
         return;
@@ -91,14 +85,41 @@ pub(super) fn clear(path: &Path) {
     if is_guarded(path) {
         let _belongs_to_a_parent = unmount(path, UnmountFlags::DETACH);
     }
-    let _is_read_only = seal::remove(path);
 }
 
-/// True if the directory below the mounts at this path has anything but invented directories.
+/// Guards the mount point of a share that has ended with the share around it.
+pub(super) fn guard_until_return(path: &Path) {
+    // Its client may have been quick.
+    if !has_share(path) && path.canonicalize().is_ok_and(|real| real == path) {
+        let _has_its_seal = guard(path);
+    }
+}
+
+/// True if the directory below the share at this path has anything but invented directories.
 pub(super) fn covers_files(path: &Path) -> bool {
-    let Ok(covered) = seal::open_covered(path) else { return false };
-    let Ok(entries) = fs::read_dir(format!("/proc/self/fd/{}", covered.as_raw_fd())) else { return false };
-    entries.flatten().any(|entry| !is_invented(&entry.path()))
+    let path = path.to_owned();
+    let has_files = uncovered::in_own_namespace(move || {
+        uncovered::uncover(&path)?;
+        let mut entries = fs::read_dir(path)?.flatten().filter(|entry| entry.file_name() != "lost+found");
+        Ok(entries.any(|entry| !is_invented(&entry.path())))
+    });
+    has_files.unwrap_or(false)
+}
+
+/// The path of a share inside another may be missing on the disk, where a program could create it after a reboot.
+fn create_and_seal(path: &Path) -> io::Result<()> {
+    let nearest = path.ancestors().find(|dir| dir.exists()).ok_or(Errno::NOENT)?;
+    if nearest != path {
+        // A sealed directory takes no subdirectory. It is covered, so no program can use this moment.
+        let was_sealed = seal::exists(nearest);
+        seal::remove(nearest)?;
+        let created = create(path, false);
+        if was_sealed {
+            seal::add(nearest)?;
+        }
+        created?;
+    }
+    seal::add(path)
 }
 
 /// True if the directory that has this path belongs to a share.
@@ -112,7 +133,8 @@ pub(super) fn create(path: &Path, is_private: bool) -> io::Result<()> {
     for name in path {
         dir.push(name);
         if !dir.is_dir() {
-            invent(&dir)?;
+            let failed = |error| io::Error::other(format!("cannot create the directory {}: {error}", dir.display()));
+            invent(&dir, is_private).map_err(failed)?;
         }
         if is_private && !is_guarded(&dir) && is_invented(&dir) {
             add_guard(&dir, INVENTED)?;
@@ -131,20 +153,25 @@ fn has_share(path: &Path) -> bool {
     topmost.is_some_and(|mount| mount.fs_type == FS_TYPE)
 }
 
-fn invent(dir: &Path) -> io::Result<()> {
+fn invent(dir: &Path, is_private: bool) -> io::Result<()> {
     let guard = dir.ancestors().skip(1).take_while(|parent| is_guarded(parent)).last();
-    if let Some(guard) = guard {
-        mount_remount(guard, MountFlags::empty(), "")?;
-    }
+    let Some(guard) = guard else { return create_invented(dir) };
+    let (guard, dir) = (guard.to_owned(), dir.to_owned());
+    let create_in_guard = move || {
+        mount_remount(&guard, MountFlags::empty(), "")?;
+        let created = create_invented(&dir);
+        mount_remount(&guard, MountFlags::RDONLY, "")?;
+        created
+    };
+    // The guard stays read-only in the namespace of the guest's programs.
+    if is_private { create_in_guard() } else { uncovered::in_own_namespace(create_in_guard) }
+}
+
+fn create_invented(dir: &Path) -> io::Result<()> {
     // `recursive` accepts a directory that another share has just created.
-    let created = DirBuilder::new().recursive(true).mode(INVENTED).create(dir);
-    if created.is_ok() {
-        let _has_no_modes = fs::set_permissions(dir, Permissions::from_mode(INVENTED));
-    }
-    if let Some(guard) = guard {
-        mount_remount(guard, MountFlags::RDONLY, "")?;
-    }
-    created
+    DirBuilder::new().recursive(true).mode(INVENTED).create(dir)?;
+    let _has_no_modes = fs::set_permissions(dir, Permissions::from_mode(INVENTED));
+    Ok(())
 }
 
 /// A directory becomes the guest's own when a program puts anything into it.
@@ -162,9 +189,17 @@ fn is_guarded(dir: &Path) -> bool {
         && rustix::fs::statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
+fn guard(dir: &Path) -> io::Result<()> {
+    // An earlier share may have left a guard, or a parent may have one.
+    if is_guarded(dir) {
+        return Ok(());
+    }
+    add_guard(dir, if is_invented(dir) { INVENTED } else { COVERS_OWN })
+}
+
 fn add_guard(dir: &Path, mode: u32) -> io::Result<()> {
     let options = CString::new(format!("mode={mode:o},size=4k"))?;
-    Ok(mount("blixard-guard", dir, "tmpfs", MountFlags::RDONLY, options.as_c_str())?)
+    Ok(mount(GUARD_SOURCE, dir, "tmpfs", MountFlags::RDONLY, options.as_c_str())?)
 }
 
 fn mode(path: &Path) -> Option<u32> {

@@ -9,7 +9,7 @@ use blixard_util::mountinfo::{self, Mount};
 use rustix::event::PollFlags;
 use rustix::fs::{Mode, OFlags, openat};
 
-use super::mount_point::FS_TYPE;
+use super::FS_TYPE;
 use super::stream::EndSignal;
 use crate::protocol::MountSpec;
 

@@ -208,6 +208,44 @@ fn an_invented_mount_point_inside_a_share_takes_no_writes_after_a_clean_end() {
     assert_eq!(shell(&outer.guest, "touch uploads/late 2>&1 | grep -o Read-only"), "Read-only");
 }
 
+/// What becomes of a write by a program that creates its directory first.
+fn upload(setup: &Setup) -> String {
+    shell(&setup.host(), "(mkdir -p ../guest/uploads; echo x >>../guest/uploads/log) && echo written || echo refused")
+}
+
+fn remove_guards_as_by_a_reboot(setup: &Setup) {
+    shell(&setup.host(), "while umount -l ../guest || umount -l ../guest/uploads; do :; done");
+}
+
+#[test]
+fn the_guests_disk_takes_no_writes_for_an_inner_share_until_its_clean_end() {
+    for (is_outer_kept, inner_starts_first) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut setup = Setup::new();
+        shell(&setup.host(), "mkdir -p site/uploads up ../guest; touch ../guest/own");
+        let mut mount = |part, name, is_kept| {
+            setup.options.mount.extras.is_kept = is_kept;
+            setup.mount_part(part, name)
+        };
+        let _early = inner_starts_first.then(|| mount("up", "guest/uploads", true));
+        let mut outer = mount("site", "guest", is_outer_kept);
+        let mut inner = mount("up", "guest/uploads", true);
+        outer.end();
+        inner.await_end();
+        let after_end = [shell(&setup.host(), "ls ../guest/own"), upload(&setup)];
+        remove_guards_as_by_a_reboot(&setup);
+        let after_reboot = upload(&setup);
+
+        // This end must reach the seal through the outer share.
+        let mut outer = setup.mount_part("site", "guest");
+        setup.mount_part("up", "guest/uploads").end();
+        outer.end();
+        remove_guards_as_by_a_reboot(&setup);
+        let case = format!("{is_outer_kept} {inner_starts_first}");
+        assert_eq!(after_end, ["../guest/own", "refused"], "{case}");
+        assert_eq!([after_reboot, upload(&setup)], ["refused", "written"], "{case}");
+    }
+}
+
 #[test]
 fn the_first_mount_of_a_kept_share_reports_the_files_that_it_covers() {
     let mut setup = Setup::new();

@@ -123,7 +123,8 @@ blixard: ...
 [exit 125 0]
 $ blixard start dev >/dev/null; eventually blixard exec dev -- test -e /etc/acpi/new; eventually awk '/^ready/ { n++ } END { exit n != 3 }' $SCRATCH/share; kill $share; wait $share; grep -c 'covers files' $SCRATCH/share
 3
-$ blixard share lib dev:/www --keep >$SCRATCH/kept 2>&1 & share=$!; eventually grep ready $SCRATCH/kept
+$ blixard pause dev >/dev/null; blixard share lib dev:/www --keep >$SCRATCH/kept 2>&1 & share=$!; eventually grep waiting $SCRATCH/kept
+$ blixard resume dev >/dev/null; eventually grep ^ready $SCRATCH/kept
 $ blixard kill dev >/dev/null; eventually grep again $SCRATCH/kept; kill $share; wait $share
 [exit 1]
 $ cd $SCRATCH/alpha/n; clean_up

@@ -11,7 +11,8 @@ use super::catch_all_signals;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::output::{print_ready, warn};
-use blixard_share::protocol::MountSpec;
+use blixard_share::protocol::{MountSpec, Version};
+use blixard_text::Code;
 use clap::Args;
 use export::{Export, ShareOptions};
 use mount::Mount;
@@ -64,8 +65,16 @@ impl Share {
         git::warn_of_deletions(&dir, std::slice::from_ref(&export))?;
         // Its name may pass to another VM.
         let vm = client.vm(name).view().await?.id.to_string();
-        let mut mount = Mount::start(client, &vm, &export, None).await?;
         let mut _connection;
+        let mut mount = match Mount::start(client, &vm, &export, None).await {
+            Err(failure) if self.keep && failure.is_refused_with(Code::Busy) => {
+                warn(format!("VM {name} is not ready; waiting for its guest"));
+                let mount;
+                (mount, _connection) = remount(&connect, &vm, &export, Version::Two).await?;
+                mount
+            }
+            started => started?,
+        };
         let mut signals = catch_all_signals()?;
         loop {
             mount.warnings().into_iter().for_each(warn);
