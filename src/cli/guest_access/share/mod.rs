@@ -22,8 +22,8 @@ use std::time::Duration;
 
 /// Any parent may be replaced along with the directory, so no single watch would report it.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const NOT_UNMOUNTED: &str = "the share was lost, so its mount point may stay empty and read-only; 'umount' and \
-    'chattr -i' in the guest free it";
+const NOT_UNMOUNTED: &str = "the share was lost, so its mount point may stay read-only; to free it, share any \
+    directory at that path and interrupt that";
 
 #[derive(Debug, Clone, Args)]
 pub struct Share {
