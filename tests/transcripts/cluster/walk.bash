@@ -43,9 +43,9 @@ set_up_service() {
 
 create_volume() { volume=data && blixard volume create data size=1M storage=local; }
 
-# With restart=never, nothing hides the death of a QEMU.
+# With restart=never, nothing hides the death of a QEMU. A guest that was paused at its start must boot within grace=.
 launch_g() {
-    blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=10s cdrom=disc \
+    blixard new vms name=g "image=$image" memory=128M "disk=$size" storage=local restart=never grace=60s cdrom=disc \
         nic=back,pool=back tree=children egress=10.42.0.1 egress=10.71.0.1 egress=api.example secret=KEY:key &&
         blixard vm attach g "volume=$volume" serial=data || return
     if [ "$image" = container ]; then set_up_service || return; fi
