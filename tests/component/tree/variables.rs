@@ -20,11 +20,14 @@ async fn a_name_may_have_dots_and_dashes() {
     assert!(cluster.read("vms/1/spec").await.contains(r"env='b-=2\ndiscovery.type=a'"));
 }
 
+/// The errno is part of the digest that a replay of an older log must reach.
 #[tokio::test(flavor = "multi_thread")]
-async fn such_a_name_waits_for_the_upgrade_of_all_nodes() {
+async fn older_rules_refuse_such_a_name_with_the_errno_of_their_release() {
     let cluster = Cluster::with_rules(RULES_VOLUME_LIFECYCLE).await;
     cluster.create_vm("image=tiny").await;
     for (path, line) in WRITES {
-        assert_eq!(cluster.write(path, line).await.unwrap_err().code, Code::Again, "{line}");
+        let refusal = cluster.write(path, line).await.unwrap_err();
+        assert_eq!(refusal.code, Code::Invalid, "{line}");
+        assert!(refusal.message.contains("upgrade every node"), "{line}: {refusal}");
     }
 }

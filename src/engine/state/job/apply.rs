@@ -11,6 +11,7 @@ use super::recurring::create_recurring_job;
 use super::retry::retry_job;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
 use crate::family::inherit;
+use crate::job::spec::syntax::check_env_rules;
 use crate::machine::transaction::Transaction;
 use crate::network::named_hosts;
 use crate::rules::RULES_STORED_INPUT;
@@ -31,6 +32,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     if let Some(parent) = tx.guest() {
         spec = inherit::job(tx.state, parent, spec)?;
     }
+    check_env_rules(&spec.env, tx.state.rules())?;
     spec.check()?;
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;

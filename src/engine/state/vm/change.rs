@@ -12,6 +12,7 @@ use crate::backup::owners::record_new_owner;
 use crate::call::deferred::check_nothing_deferred;
 use crate::family::inherit;
 use crate::hostdev::assign::set_hostdevs;
+use crate::job::spec::syntax::check_env_rules;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::named_hosts;
@@ -171,6 +172,7 @@ fn prepare_spec(
     force: bool,
 ) -> Result<(), Refusal> {
     check_boot(tx.state, spec, vm.boot.as_deref())?;
+    check_env_rules(&spec.service.env, tx.state.rules())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
     inherit::check_change(tx.state, vm.id, spec)?;

@@ -8,6 +8,7 @@ use super::service::{attach_mounts, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::family::inherit;
 use crate::hostdev::assign::set_hostdevs;
+use crate::job::spec::syntax::check_env_rules;
 use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
 use crate::network::named_hosts;
@@ -59,6 +60,7 @@ pub(crate) fn admit_vm(
     owner: &str,
     need: ImageNeed,
 ) -> Result<Vm, Refusal> {
+    check_env_rules(&spec.service.env, tx.state.rules())?;
     spec.check()?;
     if !spec.volumes.is_empty() {
         return Err(Refusal::invalid("invalid volume=: a restored VM gets those of its backup; attach others later"));

@@ -230,7 +230,7 @@ impl JobRequest {
     pub(crate) fn since(&self) -> u8 {
         let table = JobSpec::ATTRIBUTES;
         let attributes = table.since(&self.spec, ENTRY_FORMAT_MIN).max(table.given_since(self, ENTRY_FORMAT_MIN));
-        attributes.max(secrets::secrets_since(&self.spec.secrets)).max(syntax::env_since(&self.spec.env))
+        attributes.max(secrets::secrets_since(&self.spec.secrets))
     }
 
     /// The query to match against the routing rules.

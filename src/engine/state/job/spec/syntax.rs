@@ -1,8 +1,8 @@
 //! The kinds of value of job attributes. VMs share some of them.
 
+use crate::JobId;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
 use crate::rules::RULES_CALLS;
-use crate::{ENTRY_FORMAT_MIN, JobId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use serde_json::{Value, json};
@@ -184,9 +184,17 @@ fn check_no_nul(text: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The rules that these names need.
-pub(crate) fn env_since(env: &[(String, String)]) -> u8 {
-    if env.iter().any(|(name, _)| name.contains(ENV_PUNCTUATION)) { RULES_CALLS } else { ENTRY_FORMAT_MIN }
+/// Refuses the names that older rules refuse. Their logs have such refusals, which must replay with the same errno, so
+/// this runs just before the spec's own check, and not in [`crate::Command::since`].
+pub(crate) fn check_env_rules(env: &[(String, String)], rules: u8) -> Result<(), Refusal> {
+    if rules >= RULES_CALLS {
+        return Ok(());
+    }
+    let Some((name, _)) = env.iter().find(|(name, _)| name.contains(ENV_PUNCTUATION)) else { return Ok(()) };
+    Err(Refusal::invalid(format!(
+        "invalid env='{}': a variable name with '.' or '-' needs rules {RULES_CALLS}; upgrade every node first",
+        shown(name)
+    )))
 }
 
 /// Accepts IEEE 1003.1 variable names, except the reserved `BLIXARD_` ones that describe the job. `punctuation` may

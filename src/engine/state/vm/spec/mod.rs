@@ -23,7 +23,6 @@ use crate::TreeAccess;
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::job::spec::secrets::secrets_since;
-use crate::job::spec::syntax::env_since;
 use crate::network::EgressRule;
 use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
@@ -268,7 +267,6 @@ impl VmSpec {
             .max(checks_since(&self.checks))
             .max(egress_since(&self.egress))
             .max(secrets_since(&self.service.secrets))
-            .max(env_since(&self.service.env))
     }
 
     /// The memory and CPUs that a start needs.
@@ -373,7 +371,6 @@ impl SpecChanges {
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
         let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
         let attributes = attributes.max(secrets_since(self.service.secrets.as_deref().unwrap_or_default()));
-        let attributes = attributes.max(env_since(self.service.env.as_deref().unwrap_or_default()));
         let attributes = attributes.max(ha_since(self.ha.unwrap_or_default()));
         if !self.list_edits.is_empty() {
             return attributes.max(RULES_CALLS);
