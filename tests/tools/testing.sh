@@ -14,7 +14,13 @@ SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::sys
     | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/)
     | test(a_boot_gets_the_nodes_agent) | test(a_guest_on_ceph_fails_over) | test(a_vm_keeps_its_names_and_its_key)
     | test(container_images_run_as_jobs_and_vms) | test(three_disks_keep_their_bytes)
-    | test(a_plan_saves_prunes_copies) | test(a_service_is_stopped_changed) | test(a_shared_directory_serves_two))'
+    | test(a_plan_saves_prunes_copies) | test(a_service_is_stopped_changed) | test(a_shared_directory_serves_two)
+    | test(a_call_gives_its_outcome_on_every_frontend) | test(the_data_of_a_service_outlasts_its_image)
+    | test(bad_input_over_a_remote_mount) | test(the_guest_survives_a_few_faults) | test(a_guest_routes_between_pools)
+    | test(the_display_and_the_cdrom_work) | test(a_guest_is_paused_while_its_storage_move)
+    | test(two_thousand_vms_start_stop) | test(a_thousand_connections_with_a_hundred_fids)
+    | test(a_guest_that_migrates_throughout_its_boot) | test(volumes_keep_their_history_in_a_restored)
+    | test(output_is_truncated_and_network_is_available))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 
