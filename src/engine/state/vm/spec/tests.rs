@@ -245,7 +245,7 @@ fn the_documented_default_memory_is_the_real_one() {
     let print = blixard_text::size::print;
     let (kernel, disk) = (print(VmSpec::default().memory_bytes), print(DISK_IMAGE_MEMORY_BYTES));
     let doc = TABLE.docs().into_iter().find(|doc| doc.name == "memory").unwrap();
-    assert_eq!(doc.default, Some(format!("{kernel}, or {disk} with a disk image")));
+    assert_eq!(doc.default, Some(format!("{kernel}, or {disk} with a disk or container image")));
 }
 
 #[test]
