@@ -3,6 +3,7 @@
 use blixard::share::mount::{CommonFileSystem, LocalFiles, Share};
 use blixard::share::protocol::{Notice, Start};
 use blixard::share::server::{CatchUp, Event, Options, Server};
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use rustix::mount::{UnmountFlags, unmount};
 use std::fs::{self, File};
 use std::io::{self, PipeWriter};
@@ -53,7 +54,7 @@ pub(super) fn simulate_old_kernel() {
     seccompiler::apply_filter(&BpfProgram::try_from(filter.unwrap()).unwrap()).unwrap();
 }
 
-/// A temporary directory that may have the guards of ended shares.
+/// A temporary directory that may have the guards and seals of ended shares.
 struct Scratch {
     common: CommonFileSystem,
     dir: tempfile::TempDir,
@@ -62,8 +63,25 @@ struct Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         for entry in fs::read_dir(&self.dir).unwrap().flatten() {
-            while unmount(entry.path(), UnmountFlags::DETACH).is_ok() {}
+            release(&entry.path());
         }
+    }
+}
+
+/// Removes the mounts and the immutable attribute of a directory, and of the mount points that can be nested in it.
+fn release(dir: &Path) {
+    while unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_ok() {}
+    if dir.ends_with("host") || !dir.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        return;
+    }
+    let opened = File::open(dir).unwrap();
+    if let Ok(flags) = ioctl_getflags(&opened)
+        && flags.contains(IFlags::IMMUTABLE)
+    {
+        ioctl_setflags(&opened, flags - IFlags::IMMUTABLE).unwrap();
+    }
+    for entry in fs::read_dir(dir).unwrap().flatten() {
+        release(&entry.path());
     }
 }
 
