@@ -178,6 +178,8 @@ pub enum Notice {
     CoversOwnFiles,
     /// The covered files are those of the share that has the mount point.
     CoversOuterShare,
+    /// The mount point could not be made immutable, for this reason.
+    Unsealed(String),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -193,6 +193,9 @@ impl Share {
             let is_nested = mount_point::is_inside_share(path);
             notices.push(if is_nested { Notice::CoversOuterShare } else { Notice::CoversOwnFiles });
         }
+        if let Some(error) = self.mount_point.as_ref().and_then(|point| point.seal_error.as_ref()) {
+            notices.push(Notice::Unsealed(error.to_string()));
+        }
         notices
     }
 

@@ -28,6 +28,8 @@ pub(super) struct MountPoint {
     is_private: bool,
     /// A lost share had left its guard, its seal or its record, which a mount that fails must keep.
     pub(super) was_abandoned: bool,
+    /// Why the mount point of a share with `--keep` has no seal.
+    pub(super) seal_error: Option<io::Error>,
 }
 
 impl MountPoint {
@@ -45,10 +47,13 @@ impl MountPoint {
         if !spec.is_read_only || is_invented(&path) {
             guard(&path)?;
         }
+        let mut seal_error = None;
         if spec.extras.is_kept && !spec.is_read_only {
-            let _has_no_attributes = uncovered::on_disk(&path, create_and_seal);
+            let sealed = uncovered::on_disk(&path, create_and_seal);
+            // A read-only file system needs no seal.
+            seal_error = sealed.err().filter(|error| error.kind() != io::ErrorKind::ReadOnlyFilesystem);
         }
-        Ok(MountPoint { path, is_private: spec.is_private, was_abandoned })
+        Ok(MountPoint { path, is_private: spec.is_private, was_abandoned, seal_error })
     }
 
     /// After a lost connection the guard stays, because the programs that write there expect the share to return.

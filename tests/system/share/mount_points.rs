@@ -2,6 +2,7 @@
 
 use super::fixture::{Mounted, Setup, shell};
 use crate::support::wait::wait_for;
+use blixard::share::protocol::Notice;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
@@ -49,6 +50,16 @@ fn the_mount_point_of_a_kept_share_takes_no_files_after_a_reboot() {
     let after_loss = shell(&setup.host(), write_without_guard);
     setup.mount("guest").end();
     assert_eq!([after_loss, shell(&setup.host(), write_without_guard)], ["refused", ""]);
+}
+
+#[test]
+fn a_kept_share_reports_a_mount_point_that_cannot_be_immutable() {
+    let mut setup = Setup::new();
+    setup.options.mount.extras.is_kept = true;
+    shell(&setup.host(), "mkdir ../plain; mount -t ramfs none ../plain");
+    let share = setup.mount("plain/guest");
+    assert!(matches!(share.notices[..], [Notice::Unsealed(_)]), "{:?}", share.notices);
+    assert_eq!(setup.mount("guest").notices, []);
 }
 
 #[test]

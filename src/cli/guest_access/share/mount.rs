@@ -200,6 +200,11 @@ fn describe(notice: &Notice, mount_point: &OsStr) -> String {
             "the share covers files of the share around it, in {mount_point}; they are in that share's directory, and \
              a service may have written them while this share was not mounted"
         ),
+        Notice::Unsealed(reason) => format!(
+            "the guest cannot make {mount_point} immutable: {}; after a boot, what a service writes there before the \
+             share returns stays in the guest, so let services wait for the mount",
+            printable(reason)
+        ),
     }
 }
 
