@@ -149,6 +149,19 @@ async fn job_can_write_only_to_its_own_directories() {
 }
 
 #[tokio::test]
+async fn job_ignores_no_signal_although_the_daemon_does() {
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+        // SAFETY: no handler function is installed.
+        #[allow(unsafe_code)]
+        let _previous = unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+    let Some(fixture) = Fixture::new() else { return };
+    let ignored = fixture.stdout_of("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
+    // Signals 32 and 33 belong to libc and are left alone.
+    assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & !0x1_8000_0000, 0, "{ignored}");
+}
+
+#[tokio::test]
 async fn job_has_no_privileges_and_cannot_gain_any() {
     let Some(fixture) = Fixture::new() else { return };
     let spec = fixture.spec("grep -E '^(Uid|Gid|Groups|SigBlk|Cap[A-Z][a-z]*|NoNewPrivs|Seccomp):' /proc/self/status");
@@ -162,9 +175,6 @@ async fn job_has_no_privileges_and_cannot_gain_any() {
     }
     expected.extend(["NoNewPrivs:", "1", "Seccomp:", "2"]);
     assert_eq!(words, expected);
-    // The job inherits no ignored signals from the daemon. Signals 32 and 33 belong to libc and are left alone.
-    let ignored = fixture.stdout_of("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
-    assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & !0x1_8000_0000, 0, "{ignored}");
     // Setuid programs are visible but grant no privileges.
     let setuid = fixture
         .stdout_of("find /usr/bin -perm -4000 -type f | head -n 1; cp /bin/sh sh; chmod 4755 sh; ./sh -p -c 'id -u'")

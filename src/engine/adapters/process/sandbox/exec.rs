@@ -1,7 +1,7 @@
 //! The final steps of a job's process: join the cgroup, drop root privileges, and exec the program.
 
 use super::WORK_DIR;
-use super::fork::reset_sigpipe;
+use super::fork::reset_signals;
 use super::program::Program;
 use super::rootfs::with_context;
 use super::seccomp::{SyscallFilter, forbid_other_architectures};
@@ -93,7 +93,7 @@ fn enter_sandbox(context: &ExecContext<'_>) -> io::Result<()> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::chdir(WORK_DIR).map_err(with_context(WORK_DIR))?;
     SigSet::empty().thread_set_mask()?;
-    reset_sigpipe()?;
+    reset_signals()?;
     // This comes last, because it forbids calls that the steps above need.
     filter.install().map_err(with_context("the seccomp filter"))
 }

@@ -100,11 +100,17 @@ fn child_pid(raw: c_int) -> io::Result<Pid> {
     Pid::from_raw(raw).ok_or_else(|| io::Error::other("the kernel returned no child PID"))
 }
 
-/// Restores the default action of SIGPIPE, which programs expect. The Rust runtime ignores the signal, and that setting
-/// would survive exec.
-pub(super) fn reset_sigpipe() -> io::Result<()> {
-    // SAFETY: no handler function is installed.
-    #[allow(unsafe_code)]
-    unsafe { nix::sys::signal::signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
+/// Restores the default action of each signal, because an ignored one stays ignored through exec. The Rust runtime
+/// ignores SIGPIPE, and nohup(1) or a shell's `&` start the daemon with others ignored.
+pub(super) fn reset_signals() -> io::Result<()> {
+    for signal in Signal::iterator() {
+        // Their action cannot be changed.
+        if matches!(signal, Signal::SIGKILL | Signal::SIGSTOP) {
+            continue;
+        }
+        // SAFETY: no handler function is installed.
+        #[allow(unsafe_code)]
+        unsafe { nix::sys::signal::signal(signal, SigHandler::SigDfl) }?;
+    }
     Ok(())
 }
