@@ -23,6 +23,7 @@ mod disk_io;
 pub mod disk_links;
 mod disk_merge;
 mod disk_move;
+mod exit;
 mod fence;
 mod file_watch;
 mod files;
