@@ -4,6 +4,7 @@
 
 pub mod boot_counter;
 pub mod failpoint;
+pub mod image_hashes;
 pub mod images;
 pub mod leftovers;
 pub mod namespace;

@@ -1,5 +1,6 @@
 //! Cluster fixture: hosts in network namespaces around a switch that can drop traffic.
 
+use crate::support::image_hashes;
 pub use crate::support::wait::wait_for;
 use crate::support::wait::{Lazy, TEST_TIMEOUT, wait_for_some};
 use rustix::process::{Pid, Signal, kill_process};
@@ -260,6 +261,7 @@ impl Node {
     /// Starts the daemon without waiting.
     pub fn spawn(&mut self, arguments: &[&str]) {
         assert!(self.process.is_none());
+        image_hashes::reuse(&self.data);
         let log_file = std::fs::File::options().create(true).append(true).open(&self.log_file).unwrap();
         self.process = Some(self.serve(arguments).stdout(Stdio::piped()).stderr(log_file).spawn().unwrap());
     }
@@ -273,6 +275,7 @@ impl Node {
             let exit = self.process.as_mut().unwrap().try_wait();
             panic!("{} did not start ({text_read:?}, {exit:?}); log:\n{}", NAMES[self.index], self.log_text());
         }
+        image_hashes::keep(&self.data);
     }
 
     /// Runs a daemon that must fail to start, and returns its stderr.
@@ -411,6 +414,8 @@ impl Node {
 
     pub fn join_as(&mut self, inviter: &Node, role: &str) {
         let (token, address) = (inviter.token(role), self.address());
+        // For the cache of image hashes.
+        std::fs::create_dir_all(&self.data).unwrap();
         self.start(&["--name", NAMES[self.index], "--join", &token, "--advertise", &address]);
     }
 

@@ -1,5 +1,6 @@
 //! Test fixture: a real node, run from the built binary, with a temporary data directory and a FUSE mount.
 
+use crate::support::image_hashes;
 pub use crate::support::images::images;
 use crate::support::leftovers::{job_cgroups, job_processes};
 use crate::support::wait::{TEST_TIMEOUT, wait_for};
@@ -111,6 +112,7 @@ impl Node {
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut first_line).unwrap();
         self.process = Some(child);
         assert!(first_line.starts_with("ready"), "the node did not start");
+        image_hashes::keep(&self.data());
     }
 
     /// Bootstraps a single-node cluster, unless one exists.
@@ -128,6 +130,7 @@ impl Node {
     /// The command that starts the daemon.
     pub fn command(&self) -> Command {
         self.ensure_cluster(&[]);
+        image_hashes::reuse(&self.data());
         let log_file = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = Command::new(&self.program);
         command
