@@ -1,5 +1,5 @@
 // Drives the dashboard of the empty node in $BLIXARD, whose tree is mounted at $MOUNT.
-// tests/system/node/dashboard.rs starts the node and runs this.
+// tests/system/node/dashboard.rs starts the node and runs this. With --appearance, it also inspects every page.
 
 import { runSteps } from "./run.js";
 import * as appearance from "./steps/appearance.js";
@@ -10,6 +10,9 @@ import * as lists from "./steps/lists.js";
 import * as operator from "./steps/operator.js";
 import * as sessions from "./steps/sessions.js";
 import * as vms from "./steps/vms.js";
+
+// This step is the slowest by far.
+const inspections = process.argv.includes("--appearance") ? [appearance.everyPageIsAccessibleAndFits] : [];
 
 await runSteps([
   sessions.logInOnce,
@@ -42,7 +45,7 @@ await runSteps([
   cluster.cancelOperation,
   calls.backupOutlastsItsPage,
   cluster.forgetNamesItsLosses,
-  appearance.everyPageIsAccessibleAndFits,
+  ...inspections,
   calls.waitingCallsLeaveThePageUsable,
   calls.stopSleepingVm,
   calls.verbsFallBackToCtl,

@@ -20,7 +20,13 @@ SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::sys
     | test(the_display_and_the_cdrom_work) | test(a_guest_is_paused_while_its_storage_move)
     | test(two_thousand_vms_start_stop) | test(a_thousand_connections_with_a_hundred_fids)
     | test(a_guest_that_migrates_throughout_its_boot) | test(volumes_keep_their_history_in_a_restored)
-    | test(output_is_truncated_and_network_is_available))'
+    | test(output_is_truncated_and_network_is_available) | test(every_page_is_accessible_and_fits)
+    | test(an_idle_vm_sleeps_until_it_is_called) | test(a_private_name_follows_its_vm)
+    | test(a_provider_logs_in_browsers) | test(a_job_reaches_only_its_names) | test(a_process_outlasts_a_suspend)
+    | test(an_unbootable_disk_fails_with_advice) | test(a_restore_finds_the_newest_data)
+    | test(a_witness_votes_and_holds_backups) | test(certificates_for_names_are_ordered)
+    | test(a_guest_forks_itself) | test(a_restored_vm_starts_where_its_files_are)
+    | test(user_data_is_refused_exactly_if_cloud_init) | test(the_gateway_differs_from_caddy))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 

@@ -26,6 +26,11 @@ mod guest {
     fn a_browser_runs_a_vm_and_follows_the_cluster() {
         super::run_in_browser("browser.js");
     }
+
+    #[test]
+    fn every_page_is_accessible_and_fits() {
+        super::run_in_browser("browser.js --appearance");
+    }
 }
 
 mod soak {
