@@ -11,7 +11,7 @@ import * as operator from "./steps/operator.js";
 import * as sessions from "./steps/sessions.js";
 import * as vms from "./steps/vms.js";
 
-// This step is the slowest by far.
+// CI leaves this long step out.
 const inspections = process.argv.includes("--appearance") ? [appearance.everyPageIsAccessibleAndFits] : [];
 
 await runSteps([
