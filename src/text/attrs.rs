@@ -1,8 +1,8 @@
 //! The parser for `attr=value` lines, as in ndb(6): `name=web cpus=2 cmd='uname -a' # a comment`.
 //!
 //! A word is bare, or quoted with `'` or `"` in whole or in part. Within quotes, `\n` is a newline, `\\` is a
-//! backslash, and the quote itself is `''` or `\"`. A word without `=` is a verb or a flag. `!attr=value` marks a
-//! secret.
+//! backslash, and the quote itself is `''` or `\"`. Double quotes take all escapes of a JSON string. A word without
+//! `=` is a verb or a flag. `!attr=value` marks a secret.
 
 use super::{Code, Refusal};
 use std::borrow::Cow;
@@ -42,6 +42,17 @@ pub struct AttrLine {
     pub number: usize,
     /// The words; never empty.
     pub attrs: Vec<Attr>,
+}
+
+/// The escapes that double quotes take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Escapes {
+    /// Only `\n`, `\\` and `\"`: for text that is stored as written, which every release must parse alike.
+    Basic,
+    /// Those of JSON, except for control characters other than tab and newline.
+    Json,
+    /// Those of JSON, except for NUL: for values that are never stored or shown.
+    JsonWithControls,
 }
 
 /// Parses all lines, skipping blank lines and comments.
@@ -114,9 +125,11 @@ fn check_controls(line: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let control = line.chars().enumerate().find(|(_, c)| c.is_control() && !matches!(c, '\t' | '\0'));
-    control.map_or(Ok(()), |(before, c)| {
-        Err(invalid_at(before + 1, &format!("invalid text: it has the control character {}", c.escape_unicode())))
-    })
+    control.map_or(Ok(()), |(before, c)| Err(control_at(before + 1, c)))
+}
+
+fn control_at(column: usize, control: char) -> Refusal {
+    invalid_at(column, &format!("invalid text: it has the control character {}", control.escape_unicode()))
 }
 
 /// Decodes UTF-8, without a byte order mark. Fails with EINVAL and the line and column of the first invalid byte.
@@ -148,7 +161,12 @@ pub fn parse_line(line: &str) -> Result<Vec<Attr>, Refusal> {
 
 /// Like [`parse_line`], but any attribute may be repeated, as on the two sides of a rule.
 pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
-    let mut scanner = Scanner { rest: line, column: 1 };
+    parse_words_with(line, Escapes::Json)
+}
+
+/// Like [`parse_words`], with other escapes.
+pub fn parse_words_with(line: &str, escapes: Escapes) -> Result<Vec<Attr>, Refusal> {
+    let mut scanner = Scanner { rest: line, column: 1, escapes };
     let mut attrs = Vec::with_capacity(WORDS_CAPACITY);
     while let Some(attr) = scanner.word()? {
         attrs.push(attr);
@@ -187,6 +205,7 @@ pub fn shown(word: &str) -> String {
 struct Scanner<'a> {
     rest: &'a str,
     column: usize,
+    escapes: Escapes,
 }
 
 impl<'a> Scanner<'a> {
@@ -274,9 +293,48 @@ impl<'a> Scanner<'a> {
             Some('n') => Ok('\n'),
             Some('\\') => Ok('\\'),
             Some('"') if quote == '"' => Ok('"'),
+            Some(letter) if quote == '"' && self.escapes != Escapes::Basic => self.json_escape(letter, column),
             _ if quote == '"' => Err(invalid_at(column, r#"invalid escape: within double quotes, use \n, \\ or \""#)),
             _ => Err(invalid_at(column, r"invalid escape: within single quotes, use \n or \\")),
         }
+    }
+
+    fn json_escape(&mut self, letter: char, column: usize) -> Result<char, Refusal> {
+        const BAD_UNICODE: &str = r"invalid escape: \u needs four hexadecimal digits, and a surrogate its other half";
+        const UNKNOWN: &str = r"invalid escape: within double quotes, use those of JSON, such as \\ for a backslash";
+        let decoded = match letter {
+            '/' => '/',
+            'b' => '\u{8}',
+            'f' => '\u{c}',
+            'r' => '\r',
+            't' => '\t',
+            'u' => self.unicode_escape().ok_or_else(|| invalid_at(column, BAD_UNICODE))?,
+            _ => return Err(invalid_at(column, UNKNOWN)),
+        };
+        // An escape must not admit a character that is refused as itself.
+        let is_control = decoded.is_control() && !matches!(decoded, '\t' | '\n');
+        if decoded == '\0' || (is_control && self.escapes != Escapes::JsonWithControls) {
+            return Err(control_at(column, decoded));
+        }
+        Ok(decoded)
+    }
+
+    /// Decodes what follows `\u`. A character above U+FFFF is a surrogate pair.
+    fn unicode_escape(&mut self) -> Option<char> {
+        let first = self.code_unit("")?;
+        if let Some(character) = char::from_u32(first.into()) {
+            return Some(character);
+        }
+        char::decode_utf16([first, self.code_unit(r"\u")?]).next()?.ok()
+    }
+
+    fn code_unit(&mut self, prefix: &str) -> Option<u16> {
+        let (digits, rest) = self.rest.strip_prefix(prefix)?.split_at_checked(4)?;
+        if !all_bytes(digits, |byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        (self.rest, self.column) = (rest, self.column + prefix.len() + digits.len());
+        u16::from_str_radix(digits, 16).ok()
     }
 }
 
@@ -366,6 +424,23 @@ mod tests {
         assert_eq!(pairs("# nothing"), []);
         assert_eq!(pairs("a=b#c"), [("a".to_owned(), Some("b#c".to_owned()))]);
         assert!(parse_line("!token=x").unwrap()[0].secret);
+    }
+
+    #[test]
+    fn double_quotes_take_a_json_string() {
+        let value = |text: &str, escapes| {
+            Some(parse_words_with(&format!("a=\"{text}\""), escapes).ok()?.remove(0).value.unwrap())
+        };
+        let text = r"C:\\new\t\/\u00E4\ud83d\ude00\u0022\u000a''";
+        assert_eq!(value(text, Escapes::Json).unwrap(), "C:\\new\t/ä\u{1f600}\"\n''");
+        assert_eq!(value(text, Escapes::Basic), None);
+        for (text, control) in [(r"\r", "\r"), (r"\b", "\x08"), (r"\f", "\x0c"), (r"\u009b", "\u{9b}")] {
+            assert_eq!(value(text, Escapes::JsonWithControls).unwrap(), control);
+            assert_eq!(value(text, Escapes::Json), None);
+        }
+        for text in [r"\u0000", r"\ud83d", r"\ud83d\u0041", r"\ude00\ud83d", r"\u+123", r"\u123ä", r"\u1", r"\."] {
+            assert_eq!(value(text, Escapes::JsonWithControls), None, "{text}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::rule::{
     Comparison, Isolation, NumericAttribute, RoutingRule, RuleActions, RuleCondition, TextAttribute, list,
 };
 use crate::vm::constraints::parse_labels;
-use blixard_text::attrs::{Attr, check_no_duplicates, parse_words, shown};
+use blixard_text::attrs::{Attr, Escapes, check_no_duplicates, parse_words_with, shown};
 use blixard_text::{Refusal, duration, name, size, unknown};
 use std::str::FromStr;
 
@@ -57,7 +57,7 @@ pub(super) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
     if let Some(column) = line.chars().position(|c| c.is_control() && c != '\t') {
         return Err(Refusal::invalid(format!("column {}: invalid rule: it has a control character", column + 1)));
     }
-    let words = parse_words(line)?;
+    let words = parse_words_with(line, Escapes::Basic)?;
     let Some(first) = words.first() else { return Ok(None) };
     let is_arrow = |word: &Attr| word.key == ARROW && word.value.is_none();
     let mut sides = words.split(is_arrow);

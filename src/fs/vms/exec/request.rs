@@ -87,7 +87,7 @@ pub(super) fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
     if line.contains('\n') {
         return Err(Refusal::invalid(r"invalid command: write one line; within quotes, \n stands for a newline"));
     }
-    attrs::parse_words(line)
+    attrs::parse_words_with(line, attrs::Escapes::JsonWithControls)
 }
 
 fn check_attributes(words: &[Attr]) -> Result<(), Refusal> {
