@@ -1,6 +1,7 @@
 //! `blixard console`.
 
 use super::dial::parse_local;
+use super::screen_modes::ScreenModes;
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for};
 use blixard_client::Cluster;
@@ -92,14 +93,16 @@ fn notify(message: &str) {
     let _ = io::stderr().write_all(format!("\r\nblixard: {message}\r\n").as_bytes());
 }
 
-/// Returns when the VM has stopped.
+/// Returns when the VM has stopped. It restores the terminal's modes then, and when it is cancelled.
 async fn print_output(file: &ClientFile, path: &str) -> Result<(), Failure> {
     let mut stdout = Sink::new(io::stdout())?;
+    let mut modes = ScreenModes::default();
     loop {
         let data = file.read(0).await.map_err(at(path))?;
         if data.is_empty() {
             return Ok(());
         }
+        modes.observe(&data);
         stdout.write(&data).await?;
     }
 }

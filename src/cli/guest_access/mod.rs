@@ -11,6 +11,7 @@ mod exportfs;
 mod inventory;
 mod merge;
 mod paths;
+mod screen_modes;
 #[cfg(target_os = "linux")]
 mod share;
 mod ssh;

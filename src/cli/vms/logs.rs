@@ -13,7 +13,7 @@ use std::io::{self, IsTerminal};
 
 pub(crate) async fn run(client: &Cluster, logs: &Logs) -> Result<(), Failure> {
     let vm = client.vm(&logs.job).view().await?;
-    // The firmware's escapes would clear the screen.
+    // A boot loader's escapes would clear the screen.
     let mut output = Output { filter: io::stdout().is_terminal().then(StripBytes::new), is_within_line: false };
     let earlier =
         async { output.print(last_lines(&read(client, vm.id, logs).await?, logs.tail.unwrap_or(usize::MAX))) };

@@ -51,6 +51,16 @@ impl ConsoleLog {
         self.parts.iter_mut().for_each(|part| part.end -= start);
     }
 
+    /// Each part with its time.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let mut start = 0;
+        self.parts.iter().map(move |part| {
+            let text = self.text.get(start..part.end).unwrap_or_default();
+            start = part.end;
+            (part.time_ms, text)
+        })
+    }
+
     /// Each line with its newline, and the time of its first byte.
     pub fn lines(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let mut start = 0;

@@ -6,6 +6,7 @@
 //! Each time the file has grown by a fraction of the limit, older blocks are freed by punching a hole. Unlike rewriting
 //! the file, this cannot lose concurrent output. While the daemon is down, the file grows without limit.
 
+use super::console_filter::{ConsoleFilter, Destination};
 use super::console_history::{Journal, epoch_ms, modified_ms};
 use super::file_watch::{FileWatcher, WatchedFile};
 use super::files;
@@ -17,7 +18,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, lchown};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::pipe;
 use tokio::sync::{broadcast, mpsc, oneshot};
@@ -33,6 +34,8 @@ const INPUT_CHUNKS_MAX: usize = 16;
 const TRIM_EVERY_BYTES: u64 = CONSOLE_LOG_BYTES_MAX / 4;
 /// Output within this time shares a record of the journal.
 const TIME_PRECISION_MS: u64 = 100;
+/// How long output that begins like the firmware's reset waits for its rest.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Creates the console's two files for `owner`. Must be called before the directory is handed to that user.
 pub(super) fn create_files(run_dir: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
@@ -108,6 +111,7 @@ struct ConsoleTail {
     watched: WatchedFile,
     output: broadcast::Sender<Bytes>,
     offset: u64,
+    filter: ConsoleFilter,
     journal: Journal,
     /// The times of the first and the last output that the journal does not cover yet.
     unrecorded_ms: Option<(u64, u64)>,
@@ -121,8 +125,9 @@ impl ConsoleTail {
         let watched = watcher.watch_file(&path)?;
         let metadata = file.metadata()?;
         let journal = Journal::open(run_dir);
+        let filter = ConsoleFilter::new(Destination::Live);
         let mut tail =
-            ConsoleTail { offset: metadata.len(), path, file, watched, output, journal, unrecorded_ms: None };
+            ConsoleTail { offset: metadata.len(), path, file, watched, output, filter, journal, unrecorded_ms: None };
         if tail.offset > 0 {
             // The guest may have written while no daemon ran.
             tail.note_output(modified_ms(&metadata));
@@ -142,6 +147,13 @@ impl ConsoleTail {
                         false => return Ok(()),
                     },
                     Some(addition) = additions.recv() => Some(addition),
+                    () = tokio::time::sleep(HOLD_TIMEOUT), if self.filter.is_holding() => {
+                        // If this task was delayed, the rest may be in the file already.
+                        if self.file.metadata()?.len() <= self.offset {
+                            self.broadcast_held();
+                        }
+                        None
+                    }
                 };
                 self.broadcast_new()?;
                 if let Some((output, stored)) = addition {
@@ -174,10 +186,22 @@ impl ConsoleTail {
             let mut chunk = vec![0; usize::try_from(length - self.offset).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX)];
             self.file.read_exact_at(&mut chunk, self.offset)?;
             self.offset += chunk.len() as u64;
-            // Sending fails only if there are no readers.
-            let _ = self.output.send(chunk.into());
+            let shown = self.filter.push(&chunk);
+            self.broadcast(shown);
         }
         Ok(())
+    }
+
+    fn broadcast_held(&mut self) {
+        let held = self.filter.flush();
+        self.broadcast(held);
+    }
+
+    fn broadcast(&self, chunk: Vec<u8>) {
+        // A reader would take an empty chunk for the end.
+        if !chunk.is_empty() {
+            let _has_no_readers = self.output.send(chunk.into());
+        }
     }
 
     /// Called before the offset passes the new output.
@@ -202,6 +226,7 @@ impl Drop for ConsoleTail {
         if let Err(error) = self.broadcast_new() {
             blixard_util::debug!(%error, "cannot read the final console output");
         }
+        self.broadcast_held();
         self.record_time();
     }
 }
@@ -222,7 +247,9 @@ mod tests {
         let mut console = line.open().unwrap();
         log.write_all(b"new").unwrap();
         assert_eq!(console.output.recv().await.unwrap(), "new");
-        log.write_all(b"last").unwrap();
+        log.write_all(b"\x1b[2J").unwrap();
+        assert_eq!(console.output.recv().await.unwrap(), "\x1b[2J", "held output arrives without more");
+        log.write_all(b"\x1bc\x1b[?7l\x1b[2Jlast").unwrap();
         drop(fifo);
         console.input.closed().await;
         assert!(matches!(line.open(), Err(HypervisorError::Gone)));

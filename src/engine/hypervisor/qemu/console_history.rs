@@ -3,6 +3,7 @@
 //! Only QEMU writes the file of the serial port. Beside it, the daemon keeps a journal. Each record says that the
 //! serial output had reached an offset by some time, and may have output of a service that follows there.
 
+use super::console_filter::{ConsoleFilter, Destination};
 use super::files;
 use crate::{CONSOLE_LOG_BYTES_MAX, ConsoleLog};
 use std::fs::{self, File, Metadata};
@@ -77,7 +78,19 @@ pub(super) fn read(run_dir: &Path) -> io::Result<ConsoleLog> {
     }
     log.push(serial.bytes.get(done..).unwrap_or_default(), serial.modified_ms);
     log.keep_last(CONSOLE_LOG_BYTES_MAX as usize);
-    Ok(log)
+    Ok(filtered(&log))
+}
+
+fn filtered(raw: &ConsoleLog) -> ConsoleLog {
+    let mut filter = ConsoleFilter::new(Destination::Log);
+    let mut log = ConsoleLog::default();
+    let mut last_ms = 0;
+    for (time_ms, text) in raw.parts() {
+        log.push(&filter.push(text), time_ms);
+        last_ms = time_ms;
+    }
+    log.push(&filter.flush(), last_ms);
+    log
 }
 
 pub(super) fn prepend(run_dir: &Path, mut log: ConsoleLog) -> io::Result<()> {

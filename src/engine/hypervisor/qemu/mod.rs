@@ -15,6 +15,7 @@ mod block_job;
 mod boot_failure;
 mod catalog;
 mod console;
+mod console_filter;
 mod console_history;
 mod cpu;
 mod devices;

@@ -118,6 +118,8 @@ async fn assert_unbootable(firmware: Firmware, disk: &[u8], advice: &str) {
     let instance = fixture.launch(&qemu(), &machine).await.unwrap();
     let exit = with_timeout("the failure", instance.exited()).await;
     assert!(matches!(&exit, VmExit::Unbootable(message) if message.contains(advice)), "{exit:?}");
+    let log = String::from_utf8_lossy(qemu().console_log(&machine.run_dir).unwrap().text()).into_owned();
+    assert!(log.contains("Boot") && !log.contains('\x1b'), "{log:?}");
 }
 
 #[tokio::test]

@@ -87,6 +87,7 @@ async fn agent_and_console_work_across_a_reboot() {
         }
     })
     .await;
+    assert!(!log.contains('\x1b') && !seen.contains('\x1b'), "control sequences in {log:?} or {seen:?}");
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
     assert_eq!(instance.record(), record);
     // The new boot's agent is reached over the channel on which the old one was interrupted.

@@ -129,7 +129,11 @@ pub(super) fn the_console_is_raw_until_it_detaches(f: &Fixture) {
     console.send("\r");
     console.expect("# ");
     interrupt_a_command(&mut console);
+    console.send("printf '\\033[?1049h\\033[?7l'\r");
+    console.expect("\x1b[?7l");
     console.send("\x1d");
+    console.expect("\x1b[?1049l");
+    console.expect("\x1b[?7h");
     console.expect("detached");
     assert_eq!(console.finish(), Some(0));
 
