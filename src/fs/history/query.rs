@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 pub(crate) const USAGE: &str = "\
 # Write one SELECT statement, then read its rows from the same open:
-#   exec 3<>history/query; echo 'select * from jobs limit 5' >&3; cat <&3
+#   { echo 'select * from jobs limit 5' >&3; cat <&3; } 3<> history/query
 # The statement may take several writes. The first read runs it, and fails if it is invalid: see err,
 # which also has a warning about a time or a size that the tables hold in another form.
 # history/schema describes the tables. Users see their own rows, and admins all rows.
@@ -72,7 +72,7 @@ impl QueryHandle {
         if !self.is_readable {
             return Err(Refusal::invalid(
                 "invalid use: the rows are read from the same open, so open the file for reading too, as in \
-                 'exec 3<>history/query', or run 'blixard sql'",
+                 '{ ...; } 3<> history/query', or run 'blixard sql'",
             ));
         }
         row_filter(&self.open)?;
