@@ -1,7 +1,6 @@
 //! The reply of a `call` file: `key value` lines, of which the last is the outcome.
 
-use blixard_text::Code;
-use blixard_text::one_line;
+use blixard_text::{Code, Refusal, attrs, one_line};
 use std::fmt;
 
 /// The attributes that can cause a `warning` in a VM's status.
@@ -25,6 +24,24 @@ pub const WARNED_ATTRIBUTES: &[&str] = &[
     "max-loss",
 ];
 
+/// With the value `call`, it makes a kind's `new` reply as `call` does.
+pub const REPLY_ATTRIBUTE: &str = "reply";
+
+/// Whether a write to `new` has `reply=call`.
+pub fn asks_for_call_reply(text: &[u8]) -> bool {
+    let lossy = String::from_utf8_lossy(text);
+    // Most writes need not be parsed twice.
+    if !lossy.contains(REPLY_ATTRIBUTE) {
+        return false;
+    }
+    let Ok(lines) = attrs::parse_lines(text) else {
+        // The writer of a malformed line wants its reason too.
+        return lossy.split_whitespace().any(|word| word.replace(['"', '\''], "") == "reply=call");
+    };
+    let mut words = lines.iter().flat_map(|line| &line.attrs);
+    words.any(|word| word.key == REPLY_ATTRIBUTE && word.value.as_deref() == Some("call"))
+}
+
 /// One line of the reply, without its newline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -35,6 +52,11 @@ pub enum Line {
     Operation(u64),
     Warning(String),
     Outcome(Outcome),
+    /// An earlier write to the same open file has failed, and its reply was not read.
+    Refused {
+        code: Code,
+        message: String,
+    },
 }
 
 /// What has become of one write.
@@ -58,13 +80,27 @@ impl Line {
             "warning" => Some(Line::Warning(value.to_owned())),
             "done" => Some(Line::Outcome(Outcome::Done)),
             "failed" => {
-                let (name, message) = value.split_once(' ').unwrap_or((value, ""));
-                let code = Code::from_errno_name(name).unwrap_or(Code::Fault);
-                Some(Line::Outcome(Outcome::Failed { code, message: message.to_owned() }))
+                let (code, message) = parse_error(value);
+                Some(Line::Outcome(Outcome::Failed { code, message }))
+            }
+            "refused" => {
+                let (code, message) = parse_error(value);
+                Some(Line::Refused { code, message })
             }
             "unknown" => Some(Line::Outcome(Outcome::Unknown { message: value.to_owned() })),
             _ => None,
         }
+    }
+}
+
+fn parse_error(text: &str) -> (Code, String) {
+    let (name, message) = text.split_once(' ').unwrap_or((text, ""));
+    (Code::from_errno_name(name).unwrap_or(Code::Fault), message.to_owned())
+}
+
+impl From<Refusal> for Outcome {
+    fn from(Refusal { code, message, .. }: Refusal) -> Outcome {
+        if code == Code::TimedOut { Outcome::Unknown { message } } else { Outcome::Failed { code, message } }
     }
 }
 
@@ -84,6 +120,7 @@ impl fmt::Display for Line {
             Line::Created(path) => write!(f, "created {path}"),
             Line::Operation(id) => write!(f, "operation {id}"),
             Line::Warning(message) => write!(f, "warning {}", one_line(message)),
+            Line::Refused { code, message } => write!(f, "refused {} {}", code.errno_name(), one_line(message)),
             Line::Outcome(Outcome::Done) => f.write_str("done"),
             Line::Outcome(Outcome::Failed { code, message }) => {
                 write!(f, "failed {} {}", code.errno_name(), one_line(message))
@@ -99,7 +136,15 @@ mod tests {
 
     #[test]
     fn lines_round_trip() {
-        for text in ["created vms/7", "operation 3", "warning a b", "done", "failed EBUSY a b", "unknown a b"] {
+        for text in [
+            "created vms/7",
+            "operation 3",
+            "warning a b",
+            "done",
+            "failed EBUSY a b",
+            "unknown a b",
+            "refused EINVAL a",
+        ] {
             assert_eq!(Line::parse(text).unwrap().to_string(), text);
         }
         assert_eq!(Line::parse("progress 5"), None);

@@ -1,6 +1,7 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
 use super::{spec_file, userdata};
+use blixard_api::call::{Line, Outcome, asks_for_call_reply};
 use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
@@ -55,16 +56,38 @@ pub(super) async fn new(
             line + if closes_input && !has_input { " in=none\n" } else { "\n" }
         }
     };
-    let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-    let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
-    print(&numbers)?;
-    warnings::after_new(client, kind, &text, &numbers).await;
-    for number in String::from_utf8_lossy(&numbers).split_whitespace() {
-        if let Some(file) = WaitFile::open_if_requested(client, &format!("{kind}/{number}"), wait).await? {
+    let created = if asks_for_call_reply(text.as_bytes()) {
+        create_as_call(client, kind, &text).await?
+    } else {
+        let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+        let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
+        print(&numbers)?;
+        warnings::after_new(client, kind, &text, &numbers).await;
+        String::from_utf8_lossy(&numbers).split_whitespace().map(|number| format!("{kind}/{number}")).collect()
+    };
+    for object in created {
+        if let Some(file) = WaitFile::open_if_requested(client, &object, wait).await? {
             file.print_state(&["cancelled", "deleted"]).await?;
         }
     }
     Ok(())
+}
+
+/// Prints the reply, and returns the new paths if it ends with `done`.
+async fn create_as_call(client: &Cluster, kind: &str, text: &str) -> Result<Vec<String>, Failure> {
+    let reply = client.create(kind, text).await? + "\n";
+    print(reply.as_bytes())?;
+    let mut created = Vec::new();
+    for line in reply.lines().filter_map(Line::parse) {
+        match line {
+            Line::Created(path) => created.push(path),
+            Line::Outcome(Outcome::Failed { message, .. } | Outcome::Unknown { message }) => {
+                return Err(Failure::Vm(message));
+            }
+            _ => {}
+        }
+    }
+    Ok(created)
 }
 
 pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> {

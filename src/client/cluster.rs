@@ -1,8 +1,9 @@
 //! The connection to a cluster, and requests by path.
 
-use crate::file::File;
+use crate::file::{File, LineReader};
 use crate::internal::quote_attribute;
 use crate::{Call, Error, Events, Vm, call, listing, view};
+use blixard_api::call::asks_for_call_reply;
 use blixard_api::lines;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
 use blixard_ninep::linux::open;
@@ -56,9 +57,17 @@ impl Cluster {
     }
 
     /// Writes lines in the tree's syntax to the `new` file of a kind, such as `volumes`. Returns the reply, which has
-    /// one number per line.
+    /// one number per line. With `reply=call`, it has the lines of a call, up to its outcome.
     pub async fn create(&self, kind: &str, lines: &str) -> Result<String, Error> {
-        File::open(self, &format!("{kind}/new"), open::READ_WRITE).await?.request(lines).await
+        let file = File::open(self, &format!("{kind}/new"), open::READ_WRITE).await?;
+        let mut reply = file.request(lines).await?;
+        if asks_for_call_reply(lines.as_bytes()) {
+            let mut reader = LineReader::new(file);
+            while let Some(more) = reader.next_lines().await? {
+                reply.extend(["\n", more.trim_end()]);
+            }
+        }
+        Ok(reply)
     }
 
     /// All objects of a kind, as in `cluster.list::<view::Volume>("volumes")`.

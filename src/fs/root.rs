@@ -340,14 +340,18 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut text = String::from(
         "This is a Blixard cluster. Read files to see its state; write to ctl files to change it.\n\n\
          id=$(blixard new vms name=web image=tiny cpus=1 memory=128M)     create a VM\n\
-         exec 3<>vms/new; echo image=tiny >&3; read id <&3                the same by hand\n\
+         { echo image=tiny >&3; read id <&3; } 3<> vms/new                the same by hand\n\
          echo start > vms/$id/ctl; cat vms/$id/wait                       start it; wait until it runs\n\
+         { echo restart >&3; cat <&3; } 3<> vms/$id/call                  restart it; read the outcome\n\
          cat vms/web/status; cat vms/web/log                              inspect it\n\
          echo stop > vms/web/ctl; cat vms/web/wait; rmdir vms/$id         stop it; delete it\n\
          blixard run 'uname -a' --follow                                  run a command in the cluster\n\
          tail -n 1 err                                                    why the last write failed\n\n\
          Read a ctl file for its verbs, and a `new` file for its attributes. Attributes are attr=value;\n\
-         quote spaces: 'it''s'. All lines of one write take effect, or none. Names are links to numbers.\n\
+         quote spaces: 'it''s'. A backslash escapes in both kinds of quotes; scripts can write a JSON string.\n\
+         All lines of one write take effect, or none. Names are links to numbers.\n\
+         `call` takes the verbs of ctl, and its reply waits for their work: done, failed ERRNO REASON or\n\
+         unknown REASON. With reply=call, a `new` file replies in the same way, after created PATH.\n\
          Verbs of VMs, jobs and nodes take version=N (only at that version) and id=KEY (apply only once).\n\n",
     );
     for directory in LAYOUT.directories() {

@@ -68,7 +68,7 @@ async function overPost(path, line) {
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     if (error.status === UNSUPPORTED.status) return `failed ${UNSUPPORTED.errno}`;
-    // The body of a refused write is only its message.
+    // An error from a proxy or the login check is not a reply.
     if (error.status === UNKNOWN_STATUS || /^failed E[A-Z]+ /m.test(error.message)) return error.message;
     throw error;
   }

@@ -1,13 +1,11 @@
-//! The handles of files whose writes become commands: ctl files and clone files.
+//! The handle of a ctl file, whose writes become commands.
 
 use super::evicted::recall;
 use super::handles::{OpenContext, submit_call, with_line_number};
-use super::reply_buffer::ReplyBuffer;
-use super::table::CloneFile;
 use super::text_files::TextHandle;
 use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
-use blixard_engine_state::{CallId, Command, Reply};
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_engine_state::{CallId, Command};
+use blixard_fs_tree::{Completion, Handle};
 use blixard_text::{Refusal, attrs, typography};
 use bytes::Bytes;
 
@@ -61,7 +59,8 @@ impl CtlPlan {
     pub(super) async fn run_as_call(self, open: &OpenContext) -> Result<Option<CallId>, Refusal> {
         let mut call = None;
         if !self.commands.is_empty() {
-            call = Some(submit_call(open, prepare(open, self.commands).await?).await?);
+            let (_replies, id) = submit_call(open, prepare(open, self.commands).await?).await?;
+            call = Some(id);
         }
         run_actions(open, self.local_actions).await.map(|()| call)
     }
@@ -113,52 +112,4 @@ async fn build(lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Comma
         commands.push((number, command.await.map_err(|refusal| with_line_number(refusal, number, count))?));
     }
     Ok(commands)
-}
-
-/// A clone file: write attributes, then read the new objects' ids from the same open.
-pub(super) struct CloneHandle {
-    open: OpenContext,
-    clone_file: &'static CloneFile,
-    mode: OpenMode,
-    reply: ReplyBuffer,
-}
-
-impl CloneHandle {
-    pub(super) fn new(open: OpenContext, clone_file: &'static CloneFile, mode: OpenMode) -> CloneHandle {
-        CloneHandle { open, clone_file, mode, reply: ReplyBuffer::default() }
-    }
-
-    fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
-        let lines = attrs::parse_lines(data)?;
-        if lines.is_empty() {
-            return Err(Refusal::invalid("invalid text: no attributes were given; read this file for its usage"));
-        }
-        let state = self.open.server.state();
-        let request = self.open.request(&state);
-        let parse = |line: &attrs::AttrLine| match (self.clone_file.command)(&request, &line.attrs, self.mode) {
-            Ok(command) => Ok((line.number, command)),
-            Err(refusal) => Err(with_line_number(typography::explain(refusal, &line.attrs), line.number, lines.len())),
-        };
-        lines.iter().map(parse).collect()
-    }
-}
-
-impl Handle for CloneHandle {
-    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        let usage = || Bytes::from((self.clone_file.usage)(&self.open.server.state()));
-        self.reply.read(count, usage)
-    }
-
-    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
-        }
-        self.reply.submit(&self.open, data.len(), self.commands(&data), |replies| {
-            let numbers = replies.iter().filter_map(|reply| match reply {
-                Reply::Created(number) => Some(format!("{number}\n")),
-                Reply::Done | Reply::Unchanged => None,
-            });
-            numbers.collect()
-        })
-    }
 }

@@ -1,6 +1,11 @@
-//! The part of a kind's table from which the command line, `/schema` and the reference are made.
+//! The part of a kind's table from which the command line, `/schema`, the reference and the replies of `new` are made.
 
+use blixard_engine_state::State;
 use blixard_engine_state::attr_table::AttributeDoc;
+use blixard_text::Refusal;
+
+/// Whether the creation of the object with this id has succeeded. None while a node works on it.
+pub(crate) type CreationOutcome = fn(&State, u64) -> Option<Result<(), Refusal>>;
 
 #[derive(Debug)]
 pub struct KindFacts {
@@ -12,11 +17,22 @@ pub struct KindFacts {
     pub keywords: &'static [(&'static str, &'static [&'static str])],
     /// What is lost for good when one is deleted.
     pub loss: Option<&'static str>,
+    /// The outcome of `new` with `reply=call`.
+    pub(crate) creation_outcome: CreationOutcome,
+    /// The `warning` line of that reply.
+    pub(crate) creation_warning: fn(&State, u64) -> Option<String>,
 }
 
 impl KindFacts {
     pub(crate) const fn of(noun: &'static str) -> KindFacts {
-        KindFacts { noun, attributes: None, keywords: &[], loss: None }
+        KindFacts {
+            noun,
+            attributes: None,
+            keywords: &[],
+            loss: None,
+            creation_outcome: |_, _| Some(Ok(())),
+            creation_warning: |_, _| None,
+        }
     }
 }
 

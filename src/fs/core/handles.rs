@@ -79,12 +79,16 @@ pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> 
 }
 
 /// Like [`submit`], for a write whose outcome the cluster is to record.
-pub(super) async fn submit_call(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<CallId, Refusal> {
+pub(super) async fn submit_call(
+    open: &OpenContext,
+    lines: Vec<(usize, Command)>,
+) -> Result<(Vec<Reply>, CallId), Refusal> {
     let (numbers, mut commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     commands.push(Command::Call);
     let outcome = open.server.engine().submit(open.principal(), commands).await;
-    match open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))?.last() {
-        Some(Reply::Created(id)) => Ok(CallId(*id)),
+    let mut replies = open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))?;
+    match replies.pop() {
+        Some(Reply::Created(id)) => Ok((replies, CallId(id))),
         _ => open.record_error(Err(Refusal::timed_out("the write was committed, but its outcome is unknown"))),
     }
 }

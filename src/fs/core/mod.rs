@@ -5,6 +5,7 @@
 //! remaining modules are the handles of open files, and their parts.
 
 mod call;
+mod clone_file;
 mod command_files;
 pub(super) mod commit;
 mod dispatch;
@@ -26,6 +27,7 @@ mod refused_unlinks;
 mod remove;
 pub(super) mod replaceable;
 pub(super) mod reply_buffer;
+mod reply_queue;
 mod resolve;
 pub(super) mod server;
 mod stat;

@@ -1,7 +1,8 @@
 //! Opening a file: chooses the handle for its contents, and wraps it in the checks that all open files share.
 
 use super::call;
-use super::command_files::{CloneHandle, CtlHandle};
+use super::clone_file::CloneHandle;
+use super::command_files::CtlHandle;
 use super::handles::{OpenContext, not_open_for};
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
 use super::qid::QidParts;
@@ -14,7 +15,7 @@ use crate::access::open_quota::QuotaGuard;
 use crate::forward;
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{ABORT_OFFSET, Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_fs_tree::{ABORT_OFFSET, Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath, gone};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -76,7 +77,10 @@ fn open_unguarded(
         FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
         FileContent::Call(definition) => call::open(request, definition, mode)?,
         FileContent::Replaceable(definition) => replaceable::open(text(), definition, mode),
-        FileContent::New(clone_file) => Arc::new(CloneHandle::new(OpenContext::of(request), clone_file, mode)),
+        FileContent::New(clone_file) => {
+            let kind = request.server.layout().kind(QidParts::unpack(qid_path).kind).ok_or_else(gone)?;
+            Arc::new(CloneHandle::new(OpenContext::of(request), kind, clone_file, mode))
+        }
         FileContent::Stream(stream, _)
         | FileContent::AdminOnly(stream, _)
         | FileContent::Restricted(stream)

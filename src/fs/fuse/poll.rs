@@ -49,8 +49,10 @@ struct State {
     /// Writes in progress that may move the cursor. Meanwhile no fetch starts and no fetched data is delivered, because
     /// data from the new position would be delivered again when the write is repeated.
     seeks_in_progress: usize,
-    /// A file of replies has only its usage text or a refusal. The next write discards those, so no poll reads ahead.
+    /// A file of replies has only its usage text or a refusal. The next write replaces those, so no poll reads ahead.
     awaits_write: bool,
+    /// The last fetch started during `awaits_write`. An earlier one has the reply to an accepted write.
+    is_fetch_disposable: bool,
 }
 
 enum Phase {
@@ -69,6 +71,7 @@ impl PollableFile {
             seek: None,
             seeks_in_progress: 0,
             awaits_write: kind == BlockingKind::Reply,
+            is_fetch_disposable: false,
         });
         let (changed, closed) = (Notify::new(), CancellationToken::new());
         PollableFile(Arc::new(ReadAhead { handle, kind, runtime, state, changed, closed }))
@@ -168,7 +171,8 @@ impl ReadAhead {
 
     fn expect_reply(&self, was_refused: bool) {
         let mut state = self.state();
-        let was_disposable = std::mem::replace(&mut state.awaits_write, was_refused);
+        state.awaits_write = was_refused;
+        let was_disposable = std::mem::take(&mut state.is_fetch_disposable);
         if matches!(&state.phase, Phase::Ready(Ok(data)) if data.is_empty() || was_disposable) {
             state.phase = Phase::Idle;
         }
@@ -188,6 +192,7 @@ impl ReadAhead {
 
     fn start_fetch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         state.phase = Phase::Fetching;
+        state.is_fetch_disposable = state.awaits_write;
         let count = match self.kind {
             BlockingKind::Cursor | BlockingKind::Reply => BLOCK_BYTES as usize,
             // A close discards the fetched data, so take no more than the program is likely to read. The shell's `read`

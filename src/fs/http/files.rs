@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use blixard_api::call::Outcome;
+use blixard_api::call::{Line, Outcome, asks_for_call_reply};
 use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_fs_tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
 use blixard_text::Refusal;
@@ -51,7 +51,35 @@ pub(super) async fn read(access: Access, path: &str, options: ReadOptions) -> Re
 }
 
 /// Writes `data` in one write, as the shell's `>` does, and responds with the reply of a file that has one.
-pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonblock: bool) -> Result<Response, Refusal> {
+pub(super) async fn write(access: Access, path: &str, data: Vec<u8>, nonblock: bool) -> Result<Response, Refusal> {
+    let name = names(path).next_back().unwrap_or_default();
+    let is_call =
+        BlockingKind::of_stream(name) == Some(BlockingKind::Reply) || (name == "new" && asks_for_call_reply(&data));
+    let written = open_and_write(&access, path, data, nonblock).await;
+    if is_call {
+        let handle = written.map_err(with_outcome_line)?.handle;
+        return respond_with_outcome(contents(access, handle)).await;
+    }
+    let Written { file, handle, has_reply, length } = written?;
+    if has_reply {
+        return respond(contents(access, handle), reply_type(name), is_blocking(file, name)).await;
+    }
+    // An empty write commits a secret's value and reports the outcome, which the close could not.
+    if handle.is_confidential() {
+        handle.write(length as u64, Bytes::new()).resolve().await?;
+    }
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// An open file that has accepted a request's body.
+struct Written {
+    file: QidInfo,
+    handle: Arc<dyn Handle>,
+    has_reply: bool,
+    length: usize,
+}
+
+async fn open_and_write(access: &Access, path: &str, mut data: Vec<u8>, nonblock: bool) -> Result<Written, Refusal> {
     access.recheck()?;
     let (tree, caller) = (&*access.tree, &access.caller);
     let (file, name) = resolve(tree, caller, path)?;
@@ -73,17 +101,12 @@ pub(super) async fn write(access: Access, path: &str, mut data: Vec<u8>, nonbloc
     if takes_document(name) && !opened.handle.is_confidential() {
         opened.handle.write(CONFIRM_OFFSET, Bytes::new()).resolve().await?;
     }
-    if BlockingKind::of_stream(name) == Some(BlockingKind::Reply) {
-        return respond_with_outcome(contents(access, opened.handle)).await;
-    }
-    if has_reply {
-        return respond(contents(access, opened.handle), reply_type(name), is_blocking(file, name)).await;
-    }
-    // An empty write commits a secret's value and reports the outcome, which the close could not.
-    if opened.handle.is_confidential() {
-        opened.handle.write(length as u64, Bytes::new()).resolve().await?;
-    }
-    Ok(StatusCode::NO_CONTENT.into_response())
+    Ok(Written { file, handle: opened.handle, has_reply, length })
+}
+
+/// The body of a refused call is a reply like any other.
+fn with_outcome_line(refusal: Refusal) -> Refusal {
+    Refusal::new(refusal.code, Line::Outcome(refusal.into()).to_string())
 }
 
 /// Waits for the whole reply of a `call`, because its last line decides the status.
@@ -115,7 +138,7 @@ pub(super) async fn read_status(tree: &dyn Tree, caller: &Caller) -> Result<Stri
 /// Walks a path, following links. Also returns its last name.
 fn resolve<'p>(tree: &dyn Tree, caller: &Caller, path: &'p str) -> Result<(QidInfo, &'p str), Refusal> {
     let mut found = (QidInfo { qid_path: QidPath::ROOT, kind: FileKind::Directory, version: 0 }, "");
-    for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
+    for name in names(path) {
         let directory = found.0.qid_path;
         let mut file = tree.qid_info(caller, tree.walk(caller, directory, name)?)?;
         if file.kind == FileKind::Link {
@@ -124,6 +147,10 @@ fn resolve<'p>(tree: &dyn Tree, caller: &Caller, path: &'p str) -> Result<(QidIn
         found = (file, name);
     }
     Ok(found)
+}
+
+fn names(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+    path.split('/').filter(|name| !name.is_empty() && *name != ".")
 }
 
 fn is_blocking(file: QidInfo, name: &str) -> bool {

@@ -15,7 +15,7 @@ use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::views::{build, cell, non_empty, owned, word_list};
 use blixard_api::view;
-use blixard_engine_state::image::Import;
+use blixard_engine_state::image::{ImageSource, Import, ImportStatus};
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, Image, ImageId, NodeId, ObjectKind, State};
 use blixard_fs_tree::{Handle, OpenMode};
@@ -94,6 +94,7 @@ pub(super) static KIND: KindTable = KindTable {
     facts: KindFacts {
         attributes: Some(|| attribute_docs().into()),
         keywords: &[("state", &["ready", "importing", "failed"])],
+        creation_outcome,
         ..KindFacts::of("image")
     },
     parent: None,
@@ -155,12 +156,31 @@ fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Comm
 
 fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     streams::one_line(request, mode, |state, id| match by_id(state, id) {
-        // An update is removed once it has taken the image's place.
-        None if state.images.iter().any(|image| image.updated_from == Some(ImageId(id))) => Some("ready".to_owned()),
+        None if is_finished_update(state, id) => Some("ready".to_owned()),
         None => Some(streams::DELETED.to_owned()),
         Some(image) if image.import.as_ref().is_some_and(Import::is_active) => None,
         Some(image) => Some(image.state_name().to_owned()),
     })
+}
+
+fn creation_outcome(state: &State, id: u64) -> Option<Result<(), Refusal>> {
+    let import = match by_id(state, id).and_then(|image| image.import.as_ref()) {
+        Some(import) => import,
+        None if is_finished_update(state, id) => return Some(Ok(())),
+        None => return Some(Err(Refusal::not_found("the image was deleted first"))),
+    };
+    match &import.status {
+        ImportStatus::Failed { reason } => Some(Err(Refusal::fault(reason.to_string()))),
+        ImportStatus::Ready => Some(Ok(())),
+        // The reader of the reply has yet to write the data.
+        _ if import.request.source == ImageSource::Upload => Some(Ok(())),
+        ImportStatus::Pending | ImportStatus::Running => None,
+    }
+}
+
+/// An update is removed once it has taken the image's place.
+fn is_finished_update(state: &State, id: u64) -> bool {
+    state.images.iter().any(|image| image.updated_from == Some(ImageId(id)))
 }
 
 /// None until an import has detected it.

@@ -316,6 +316,7 @@ pub(super) static KIND: KindTable = KindTable {
             ("disk_missing", &["yes", "no"]),
             ("container", &["yes", "no"]),
         ],
+        creation_warning: |state, id| warning::of(state, state.vms.get(VmId(id))?),
         ..KindFacts::of("vm")
     },
     parent: None,

@@ -13,7 +13,7 @@ use super::core::{events, json, streams};
 use super::vms::disk;
 use crate::core::facts::KindFacts;
 use blixard_engine_state::volume::named::VolumeState;
-use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VolumeId, VolumeVerb};
+use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, State, VolumeId, VolumeVerb};
 use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -111,6 +111,7 @@ pub(super) static KIND: KindTable = KindTable {
         attributes: Some(|| attribute_docs().into()),
         keywords: &[("state", VolumeState::WORDS)],
         loss: Some("all its data"),
+        creation_outcome,
         ..KindFacts::of("volume")
     },
     parent: None,
@@ -161,4 +162,16 @@ static VERBS: &[Verb] = &[
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VolumeVerb) -> Result<Command, Refusal> {
     Ok(Command::Volume { volume: VolumeId(request.object), verb, conditions: attributes.conditions()? })
+}
+
+fn creation_outcome(state: &State, id: u64) -> Option<Result<(), Refusal>> {
+    let Some(volume) = state.volumes.get(VolumeId(id)) else {
+        return Some(Err(Refusal::not_found("the volume was deleted first")));
+    };
+    match (volume.state(), &volume.error) {
+        (VolumeState::Creating, _) => None,
+        // Without an error, it only waits for the upload of `data=later`.
+        (VolumeState::Failed, Some(error)) => Some(Err(Refusal::fault(error.to_string()))),
+        _ => Some(Ok(())),
+    }
 }

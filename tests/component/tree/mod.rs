@@ -20,6 +20,7 @@ mod offers;
 mod privacy;
 mod quotas;
 mod recovery;
+mod replies;
 mod schema;
 mod security_table;
 mod select;

@@ -231,6 +231,13 @@ fn a_polled_call_gives_each_reply_once_and_repeats_no_verb() {
             call.write_all(verb.as_bytes()).unwrap();
             assert_reads("done\n", || poll_and_read(&call, 2));
         }
+        // A reply that a poll has fetched outlasts a refusal.
+        call.write_all(b"start\n").unwrap();
+        assert!(is_readable(&call, TIMEOUT));
+        call.write_all(b"fly\n").unwrap_err();
+        assert!(is_readable(&call, TIMEOUT));
+        call.write_all(b"start\n").unwrap();
+        assert_reads("done\nrefused EINVAL", || poll_and_read(&call, 1));
         let script = "grep ^generation status; exec 3<>call; cd ..; echo delete force=yes >&3; sleep 0.5; cat <&3";
         assert_eq!(shell_output("bash", &mount.join("vms/1"), script), "generation 3\ndone\n");
     });

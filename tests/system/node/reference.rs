@@ -96,6 +96,7 @@ fn generate() -> String {
 
     page.heading(2, "Files");
     page.paragraph(FILES_INTRODUCTION);
+    page.paragraph("The `new` of every kind except nodes also takes [`reply=call`](calls.md#creating-objects).");
     for files in reference::files().chunk_by(|a, b| a.directory == b.directory) {
         directory(&mut page, files);
     }

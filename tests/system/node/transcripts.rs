@@ -41,6 +41,11 @@ fn the_first_guess_works() {
 }
 
 #[test]
+fn a_script_gets_the_reply_to_each_write() {
+    run_transcript(&simulated(), "bash", "replies.sh");
+}
+
+#[test]
 fn habits_from_other_tools_work_or_get_a_tip() {
     run_transcript(&simulated(), "bash", "other-tools.sh");
 }

@@ -11,8 +11,11 @@ failed ENOENT snapshot 'cold' ...
 
 # HTTP: the manual's program, and the status of each outcome.
 $ export NODE=https://10.98.0.1:5680 TOKEN=$(blixard token issue root 2>/dev/null) SSL_CERT_FILE=$SCRATCH/alpha/data/ca/ca.pem no_proxy='*'
-$ sed -n '/^```python/,/^```$/p' $REPOSITORY/docs/http.md | grep -v '^```' | python3; blixard list | wc -l
+$ program() { sed -n '/^```python/,/^```$/p' $REPOSITORY/docs/http.md | grep -v '^```'; printf '%s\n' "$@"; }
+$ program 's = "C:\\new a\\.b \U0001f600" + "".join(map(chr, range(1, 256)))' 'print(run("vms/web", "printf", "%s", s).decode() == s)' 'print(run("vms/web", "sh", "-c", "head -c 2000000 /dev/zero >&2; echo ok"))' | python3; blixard list | wc -l
 Linux
+True
+b'ok\n'
 2
 $ post() { curl -sS --cacert $SSL_CERT_FILE -u ":$TOKEN" -w '%{http_code}\n' -d "$1" "$NODE/tree/vms/web/call$2" | tail -n 2; }
 $ lab hold beta memory-saved; post 'snapshot memory=yes name=held id=h' '?nonblock'; lab await; lab release; post 'snapshot memory=yes name=held id=h'; post fly
@@ -20,8 +23,15 @@ operation ...
 202
 done
 200
-invalid verb 'fly'...
+failed EINVAL invalid verb 'fly'...
 400
+$ { echo fork=web/warm name=copy reply=call >&3; cat <&3; } 3<> vms/new; cat vms/copy/state; call copy 'delete force=yes'
+created vms/3
+warning the image's VOLUME /data has no mount...
+operation ...
+done
+running
+done
 $ blixard volume create data size=8M storage=local; blixard set web mount=data:/data 2>/dev/null; again web; post 'detach volume=data'
 failed EIO ...mounted...
 500

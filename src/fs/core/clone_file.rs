@@ -1,0 +1,124 @@
+//! The handle of a kind's `new` file: write attributes, then read the reply from the same open.
+
+use super::call::check_supported;
+use super::handles::{OpenContext, submit, submit_call, with_line_number};
+use super::reply_buffer::ReplyBuffer;
+use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
+use super::table::{CloneFile, KindTable};
+use blixard_api::call::{Line, REPLY_ATTRIBUTE, asks_for_call_reply};
+use blixard_engine_state::{Command, Reply, State};
+use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::attrs::{self, shown};
+use blixard_text::{Attr, Refusal, typography};
+use bytes::Bytes;
+use std::sync::{Arc, OnceLock};
+
+const USAGE_FOOTER: &str =
+    "# With reply=call, each write has its own reply: created PATH, then done or failed ERRNO REASON.\n";
+
+pub(super) struct CloneHandle {
+    open: OpenContext,
+    kind: &'static KindTable,
+    file: &'static CloneFile,
+    mode: OpenMode,
+    /// The ids that the last write has created.
+    numbers: ReplyBuffer,
+    /// Takes the place of `numbers` from the first `reply=call` on, so that no later write can discard a reply.
+    queue: OnceLock<Arc<ReplyQueue>>,
+}
+
+impl Handle for CloneHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        match self.queue.get() {
+            Some(queue) => queue.read(count),
+            None => self.numbers.read(count, || ((self.file.usage)(&self.open.server.state()) + USAGE_FOOTER).into()),
+        }
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
+        if data.is_empty() {
+            return Completion::Now(Ok(0));
+        }
+        let commands = self.commands(&data);
+        if self.queue.get().is_none() && !asks_for_call_reply(&data) {
+            let render = |replies: Vec<Reply>| created_ids(&replies).iter().map(|id| format!("{id}\n")).collect();
+            return self.numbers.submit(&self.open, data.len(), commands, render);
+        }
+        let queue = self.queue.get_or_init(|| ReplyQueue::new(&self.open, self.mode, ReadSize::OneLine, Bytes::new()));
+        let (open, kind) = (self.open.clone(), self.kind);
+        queue.write(data.len(), async move { create(&open, kind, open.record_error(commands)?).await })
+    }
+}
+
+impl CloneHandle {
+    pub(super) fn new(open: OpenContext, kind: &'static KindTable, file: &'static CloneFile, mode: OpenMode) -> Self {
+        CloneHandle { open, kind, file, mode, numbers: ReplyBuffer::default(), queue: OnceLock::new() }
+    }
+
+    fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
+        let lines = attrs::parse_lines(data)?;
+        if lines.is_empty() {
+            return Err(Refusal::invalid("invalid text: no attributes were given; read this file for its usage"));
+        }
+        let state = self.open.server.state();
+        let request = self.open.request(&state);
+        let count = lines.len();
+        let mut commands = Vec::with_capacity(count);
+        for mut line in lines {
+            match remove_reply(&mut line.attrs).and_then(|()| (self.file.command)(&request, &line.attrs, self.mode)) {
+                Ok(command) => commands.push((line.number, command)),
+                Err(refusal) => {
+                    return Err(with_line_number(typography::explain(refusal, &line.attrs), line.number, count));
+                }
+            }
+        }
+        Ok(commands)
+    }
+}
+
+/// `reply=` belongs to the open file, and not to the new object.
+fn remove_reply(attrs: &mut Vec<Attr>) -> Result<(), Refusal> {
+    let Some(index) = attrs.iter().position(|attr| attr.key == REPLY_ATTRIBUTE) else { return Ok(()) };
+    let value = attrs.remove(index).value.unwrap_or_default();
+    if value != "call" {
+        let value = shown(&value);
+        return Err(Refusal::invalid(format!("invalid reply={value}: use reply=call, or omit it to read a number")));
+    }
+    Ok(())
+}
+
+async fn create(open: &OpenContext, kind: &KindTable, commands: Vec<(usize, Command)>) -> Result<Accepted, Refusal> {
+    // A fork is a verb of its source, so the cluster judges it, and deletes it if it fails.
+    let has_fork = commands.iter().any(|(_, command)| matches!(command, Command::Vm { .. }));
+    let (ids, work) = if has_fork {
+        open.record_error(check_supported(&open.server.state(), "fork without reply=call"))?;
+        let (replies, call) = submit_call(open, commands).await?;
+        (created_ids(&replies), Work::Forks(call))
+    } else {
+        let ids = created_ids(&submit(open, commands).await?);
+        (ids.clone(), Work::Creation(ids, kind.facts.creation_outcome))
+    };
+    let state = open.server.state();
+    let directory = open.server.layout().path_of(kind);
+    let mut lines = Vec::new();
+    for id in ids {
+        if let Some(name) = directory_name(&state, kind, id) {
+            lines.push(Line::Created(format!("{directory}/{name}")));
+        }
+        lines.extend((kind.facts.creation_warning)(&state, id).map(Line::Warning));
+    }
+    Ok(Accepted::new(lines, work))
+}
+
+/// None if the object has been deleted again.
+fn directory_name(state: &State, kind: &KindTable, id: u64) -> Option<String> {
+    if kind.numbered { Some(id.to_string()) } else { (kind.object)(state, id)?.name }
+}
+
+fn created_ids(replies: &[Reply]) -> Vec<u64> {
+    let ids = replies.iter().filter_map(|reply| match reply {
+        Reply::Created(id) => Some(*id),
+        Reply::Done | Reply::Unchanged => None,
+    });
+    ids.collect()
+}
