@@ -90,6 +90,7 @@ make_clients() {
     tests/fixtures/make-peer "$BLIXARD_IMAGES"
     tests/fixtures/make-python "$TARGET"
     tests/fixtures/make-prometheus "$TARGET"
+    tests/fixtures/conda-install "$TARGET" coreutils cat
     command -v tofu >/dev/null || tests/fixtures/conda-install "$TARGET" opentofu tofu
 }
 

@@ -11,10 +11,15 @@ const BLOCKED_MAX: usize = 16_384;
 #[derive(Debug)]
 struct BlockedRequest {
     uid: u32,
-    cancel: CancellationToken,
-    /// Whether a signal may cancel the request. Only requests without side effects qualify, because a program retries
-    /// on EINTR.
-    interruptible: bool,
+    events: RequestEvents,
+}
+
+/// What can happen to a request while it is blocked.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RequestEvents {
+    pub(super) unmounted: CancellationToken,
+    /// The caller has got a signal.
+    pub(super) interrupted: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -42,12 +47,12 @@ impl BlockedRequests {
     ///
     /// # Errors
     /// The number of slots that the user already holds, if the rest are reserved for other users.
-    pub(super) fn register(&self, id: u64, uid: u32, interruptible: bool) -> Result<CancellationToken, usize> {
+    pub(super) fn register(&self, id: u64, uid: u32) -> Result<RequestEvents, usize> {
         let mut table = self.lock();
         table.slots.acquire(uid)?;
-        let cancel = CancellationToken::new();
-        table.requests.insert(id, BlockedRequest { uid, cancel: cancel.clone(), interruptible });
-        Ok(cancel)
+        let events = RequestEvents::default();
+        table.requests.insert(id, BlockedRequest { uid, events: events.clone() });
+        Ok(events)
     }
 
     pub(super) fn unregister(&self, id: u64) {
@@ -57,14 +62,14 @@ impl BlockedRequests {
         }
     }
 
-    /// Cancels a request if it is still blocked and is interruptible.
+    /// Reports a signal to a request, if it is still blocked.
     pub(super) fn interrupt(&self, id: u64) {
-        if let Some(BlockedRequest { cancel, interruptible: true, .. }) = self.lock().requests.get(&id) {
-            cancel.cancel();
+        if let Some(request) = self.lock().requests.get(&id) {
+            request.events.interrupted.cancel();
         }
     }
 
     pub(super) fn cancel_all(&self) {
-        self.lock().requests.values().for_each(|request| request.cancel.cancel());
+        self.lock().requests.values().for_each(|request| request.events.unmounted.cancel());
     }
 }

@@ -86,6 +86,13 @@ impl FileTable {
         table.open.get(&fh).map(|(file, _)| file.clone())
     }
 
+    /// Puts another file behind a file handle, and closes the old one outside the lock.
+    pub(super) fn replace(&self, fh: u64, mut file: OpenFile) {
+        if let Some((current, _)) = self.0.write().open.get_mut(&fh) {
+            std::mem::swap(current, &mut file);
+        }
+    }
+
     /// Removes the file. Dropping its handle closes it, which happens outside the lock.
     pub(super) fn close(&self, fh: u64) {
         let mut table = self.0.write();

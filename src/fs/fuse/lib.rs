@@ -17,23 +17,27 @@ mod mountable;
 mod mountpoint;
 mod open;
 mod operations;
+mod page_cache;
 mod poll;
 mod program;
 mod reply;
 mod seekable;
 mod short_stream;
+mod signals;
 mod sizes;
 mod spawn;
+mod truncation;
 mod writers;
 
 pub use lazy_zeros::LazyZeros;
 pub use local::LocalTree;
-pub use mountable::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
+pub use mountable::{Attributes, LookupEntry, Mountable, PAGE_BYTES, ROOT_INODE, ReaddirBuffer, StatFs};
 
 use blixard_util::task::TaskKind;
 use blocked::BlockedRequests;
 use fuser::{Config, MountOption, Session, SessionACL};
 use operations::FuseFrontend;
+use page_cache::PageCache;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,8 +51,6 @@ static SESSION: TaskKind = TaskKind::new("fuse");
 /// the caller's buffer, this many pages hold any acceptable write whole, and hold at least one byte too many of an
 /// oversized write, which is then rejected as a whole.
 pub const WRITE_BYTES_MAX: u32 = 64 * 1024 + PAGE_BYTES;
-/// The kernel splits writes at page boundaries.
-pub const PAGE_BYTES: u32 = 4096;
 /// Request threads. More than the cores, because one may be busy rendering a long list.
 const THREADS: usize = 4;
 /// How long unmounting waits for the threads. They keep running while any process has an open file or its working
@@ -114,9 +116,12 @@ impl FuseMount {
         mountpoint::prepare(path)?;
         let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
         let blocked = Arc::new(BlockedRequests::default());
-        let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), options.write_bytes_max.max(PAGE_BYTES));
+        let cache = Arc::new(PageCache::new(runtime.clone()));
+        let write_bytes_max = options.write_bytes_max.max(PAGE_BYTES);
+        let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), cache.clone(), write_bytes_max);
         let session = Session::new(frontend, &path, &session_config(options));
         let session = session.map_err(|error| FuseError::Mount { path: path.clone(), error })?;
+        cache.connect(session.notifier());
         let session_ended = CancellationToken::new();
         let on_exit = session_ended.clone().drop_guard();
         let serve = move || {

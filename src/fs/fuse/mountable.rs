@@ -10,6 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// The inode of the root, which the kernel knows without a lookup.
 pub const ROOT_INODE: u64 = 1;
+/// The kernel splits writes at page boundaries.
+pub const PAGE_BYTES: u32 = 4096;
 /// The I/O size that `stat` recommends, which is also the limit of one write.
 pub(super) const BLOCK_BYTES: u32 = 64 * 1024;
 /// The size of `struct fuse_dirent` without its name. Entries are padded to a multiple of 8 bytes.

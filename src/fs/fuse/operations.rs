@@ -7,11 +7,13 @@ use super::blocked::BlockedRequests;
 use super::files::{FileTable, OpenFile};
 use super::mountable::{Attributes, Mountable, ReaddirBuffer};
 use super::open::{KernelFile, OpenPlan, open_mode};
+use super::page_cache::{Extent, OpenId, PageCache};
 use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
 use super::short_stream::{Reader, Samples};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
+use super::truncation::UnwrittenFiles;
 use super::writers::Writers;
 use blixard_fs_tree::{ABORT_OFFSET, Completion, CreateKind};
 use blixard_text::Refusal;
@@ -34,9 +36,8 @@ use tokio::runtime::Handle as Runtime;
 const ENTRY_TTL: Duration = Duration::from_secs(3600);
 /// Attributes depend on the caller, so they are never cached.
 const ATTRIBUTES_TTL: Duration = Duration::ZERO;
-/// Requested if the kernel offers them. ATOMIC_O_TRUNC and HANDLE_KILLPRIV save a request at an open and at a write.
-const CAPABILITIES: InitFlags = InitFlags::FUSE_ATOMIC_O_TRUNC
-    .union(InitFlags::FUSE_HANDLE_KILLPRIV)
+/// Requested if the kernel offers them. HANDLE_KILLPRIV saves a request at a write.
+const CAPABILITIES: InitFlags = InitFlags::FUSE_HANDLE_KILLPRIV
     .union(InitFlags::FUSE_PARALLEL_DIROPS)
     .union(InitFlags::FUSE_AUTO_INVAL_DATA)
     .union(InitFlags::FUSE_ASYNC_DIO);
@@ -49,8 +50,10 @@ pub(super) struct FuseFrontend {
     responder: Responder,
     files: Arc<FileTable>,
     writers: Arc<Writers>,
+    unwritten: Arc<UnwrittenFiles>,
     measured: Arc<MeasuredStreams>,
     samples: Arc<Samples>,
+    cache: Arc<PageCache>,
     write_bytes_max: u32,
 }
 
@@ -59,6 +62,7 @@ impl FuseFrontend {
         mounted: Arc<dyn Mountable>,
         runtime: Runtime,
         blocked: Arc<BlockedRequests>,
+        cache: Arc<PageCache>,
         write_bytes_max: u32,
     ) -> FuseFrontend {
         let responder = Responder { mounted: mounted.clone(), runtime, blocked };
@@ -67,8 +71,10 @@ impl FuseFrontend {
             responder,
             files: Arc::default(),
             writers: Arc::default(),
+            unwritten: Arc::default(),
             measured: Arc::default(),
             samples: Arc::default(),
+            cache,
             write_bytes_max,
         }
     }
@@ -107,6 +113,38 @@ impl FuseFrontend {
         }
     }
 
+    fn truncate(
+        &self,
+        request: &Request,
+        inode: u64,
+        size: Option<u64>,
+        fh: Option<FileHandle>,
+    ) -> Completion<Attributes> {
+        let (uid, gid) = (uid(request), request.gid().unwrap_or(u32::MAX));
+        let caller = Reader { uid, pid: request.pid(), inode };
+        let may_be_part_of_open = size == Some(0) && fh.is_none();
+        if may_be_part_of_open && let Some(truncated) = self.unwritten.truncate(caller, &*self.mounted, &self.files) {
+            // No program sees these attributes, so they are not worth a round trip to a remote tree.
+            let mode = rustix::fs::FileType::RegularFile.as_raw_mode() | 0o600;
+            return truncated.map(move |()| Attributes {
+                inode,
+                mode,
+                links: 1,
+                uid,
+                gid,
+                size: 0,
+                modified: Duration::ZERO,
+            });
+        }
+        self.mounted.truncate(uid, inode, size)
+    }
+
+    /// A page stays locked during its read, so a file that waits for events must never fill one.
+    fn may_fill_cache(&self, request: &Request, open: OpenId, file: &OpenFile) -> bool {
+        let name = self.mounted.name(uid(request), open.inode).unwrap_or_default();
+        matches!(file, OpenFile::Finite(_)) && self.cache.admits_read(open, request.pid(), &name)
+    }
+
     fn remove(&self, request: &Request, parent: INodeNo, name: &OsStr, is_directory: bool, reply: ReplyEmpty) {
         let Some(name) = name.to_str() else { return reply.error(Errno::ENOENT) };
         let removed = self.mounted.remove(uid(request), parent.0, name, is_directory);
@@ -139,19 +177,22 @@ impl Filesystem for FuseFrontend {
             let Some(name) = name.to_str() else { return reply.error(Errno::ENOENT) };
             let found = self.mounted.lookup(uid(request), parent.0, name);
             let (mounted, pid, name) = (self.mounted.clone(), request.pid(), name.to_owned());
+            let cache = self.cache.clone();
             self.responder.respond(request, RequestKind::Query, found, reply, move |reply, entry| {
                 if entry.attributes.kind() == FileType::Symlink && is_removing(pid, name.as_bytes()) {
                     mounted.forget(entry.attributes.inode, 1);
                     return send_link_as_directory(reply, entry.attributes);
                 }
                 let entry_ttl = if entry.cacheable { ENTRY_TTL } else { Duration::ZERO };
-                reply.entry_with_ttls(&ATTRIBUTES_TTL, &entry_ttl, &entry.attributes.to_fuse(), Generation(0));
+                let attributes = cache.attributes_for_lookup(entry.attributes);
+                reply.entry_with_ttls(&ATTRIBUTES_TTL, &entry_ttl, &attributes.to_fuse(), Generation(0));
             });
         });
     }
 
     fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
         contain(|| {
+            self.cache.forget(inode.0);
             self.mounted.forget(inode.0, lookups);
         });
     }
@@ -164,16 +205,21 @@ impl Filesystem for FuseFrontend {
                 None => self.measured.of_caller(inode, uid, request.pid()),
             };
             let found = self.mounted.attributes(uid, inode);
+            let cache = self.cache.clone();
+            let send = move |reply: ReplyAttr, attributes: Attributes| {
+                cache.before_getattr_reply(inode, attributes.size, fh.map(|fh| fh.0));
+                send_attributes(reply, attributes);
+            };
             if let Some(open) = open {
                 // Measuring a disk may take minutes, so it can be interrupted like a read.
                 let measured =
                     Completion::Later(Box::pin(async move { Ok(open.measure(found.resolve().await?).await) }));
-                return self.responder.respond(request, RequestKind::Read, measured, reply, send_attributes);
+                return self.responder.respond(request, RequestKind::Read, measured, reply, send);
             }
             let reader = Reader { uid, pid: request.pid(), inode };
             let found =
                 if fh.is_none() { sizes::with_estimate(&self.mounted, &self.samples, reader, found) } else { found };
-            self.responder.respond(request, RequestKind::Query, found, reply, send_attributes);
+            self.responder.respond(request, RequestKind::Query, found, reply, send);
         });
     }
 
@@ -190,7 +236,7 @@ impl Filesystem for FuseFrontend {
         _atime: Option<TimeOrNow>,
         _mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -202,8 +248,11 @@ impl Filesystem for FuseFrontend {
             if mode.is_some() || owner.is_some() || group.is_some() {
                 return self.refuse_attributes(request, inode, [mode, owner, group], reply);
             }
-            let truncated = self.mounted.truncate(uid(request), inode.0, size);
-            self.responder.respond(request, RequestKind::Other, truncated, reply, send_attributes);
+            let truncated = self.truncate(request, inode.0, size, fh);
+            let cache = self.cache.clone();
+            self.responder.respond(request, RequestKind::Other, truncated, reply, move |reply, attributes| {
+                send_attributes(reply, cache.attributes_for_setattr(attributes));
+            });
         });
     }
 
@@ -212,7 +261,7 @@ impl Filesystem for FuseFrontend {
             // R_OK, W_OK and X_OK are the bits of "others" in a mode.
             let wanted = mask.bits().cast_unsigned() & 0o7;
             let found = self.mounted.attributes(uid(request), inode.0);
-            self.responder.respond(request, RequestKind::Other, found, reply, move |reply, attributes| {
+            self.responder.respond(request, RequestKind::Query, found, reply, move |reply, attributes| {
                 if attributes.mode & wanted == wanted { reply.ok() } else { reply.error(Errno::EACCES) }
             });
         });
@@ -221,14 +270,14 @@ impl Filesystem for FuseFrontend {
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
         contain(|| {
             let target = self.mounted.readlink(uid(request), inode.0);
-            self.responder.respond(request, RequestKind::Other, target, reply, |reply, to| reply.data(to.as_bytes()));
+            self.responder.respond(request, RequestKind::Query, target, reply, |reply, to| reply.data(to.as_bytes()));
         });
     }
 
     fn statfs(&self, request: &Request, _: INodeNo, reply: ReplyStatfs) {
         contain(|| {
             let found = self.mounted.statfs(uid(request));
-            self.responder.respond(request, RequestKind::Other, found, reply, |reply, fs| {
+            self.responder.respond(request, RequestKind::Query, found, reply, |reply, fs| {
                 let (free, available, block) = (fs.blocks_free, fs.blocks_available, fs.block_bytes);
                 reply.statfs(fs.blocks, free, available, fs.files, fs.files_free, block, fs.name_bytes_max, block);
             });
@@ -242,18 +291,27 @@ impl Filesystem for FuseFrontend {
             let opened = self.mounted.open(uid, inode.0, plan.mode);
             let writers = plan.watches_writer.then(|| self.writers.clone());
             let pid = request.pid();
-            let samples = self.samples.clone();
+            let (samples, cache, unwritten) = (self.samples.clone(), self.cache.clone(), self.unwritten.clone());
             let (files, streams, runtime) = (self.files.clone(), self.measured.clone(), self.responder.runtime.clone());
             self.responder.respond(request, RequestKind::Query, opened, reply, move |reply, opened| {
+                let (mode, is_stream) = (plan.mode, opened.stream);
                 let KernelFile { file, flags, measured } = plan.finish(opened, &samples, runtime);
                 let Some(fh) = files.insert(uid, file) else { return reply.error(Errno::ENFILE) };
+                let open = OpenId { inode: inode.0, fh };
+                if mode.read {
+                    let has_end = !is_stream || measured.is_some() && !flags.contains(FopenFlags::FOPEN_STREAM);
+                    cache.add_reader(open, pid, if has_end { Extent::Sized } else { Extent::Endless });
+                }
+                if mode.write {
+                    unwritten.insert(Reader { uid, pid, inode: inode.0 }, fh, mode);
+                }
                 if let Some(measured) = measured {
                     streams.insert(inode.0, fh, measured);
                 }
                 if let Some(writers) = writers {
                     writers.insert(fh, pid);
                 }
-                reply.opened(FileHandle(fh), flags);
+                cache.raise_size(inode.0, move || reply.opened(FileHandle(fh), flags));
             });
         });
     }
@@ -266,23 +324,40 @@ impl Filesystem for FuseFrontend {
         offset: u64,
         size: u32,
         flags: OpenFlags,
-        _: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         contain(|| {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-            let read = match self.measured.get(inode.0, fh.0).and_then(|stream| stream.failure()) {
+            let open = OpenId { inode: inode.0, fh: fh.0 };
+            // Only a direct read names a lock owner.
+            let is_for_cache = owner.is_none();
+            if is_for_cache && !self.may_fill_cache(request, open, &file) {
+                return reply.error(Errno::EINVAL);
+            }
+            let measured = self.measured.get(inode.0, fh.0);
+            let is_measured = measured.is_some();
+            let read = match measured.and_then(|stream| stream.failure()) {
                 Some(refusal) => Completion::Now(Err(refusal)),
                 None => file.read(offset, size, open_mode(flags).nonblock),
             };
-            self.responder.respond(request, RequestKind::Read, read, reply, |reply, data| reply.data(&data));
+            let cache = self.cache.clone();
+            self.responder.respond(request, RequestKind::Read, read, reply, move |reply, data| {
+                if is_for_cache || data.is_empty() {
+                    return reply.data(&data);
+                }
+                let end = offset.saturating_add(data.len() as u64);
+                // Only a text fills each read but its last.
+                let may_have_more = data.len() == size as usize || is_measured;
+                cache.after_read(open, end, may_have_more, move || reply.data(&data));
+            });
         });
     }
 
     fn write(
         &self,
         request: &Request,
-        _: INodeNo,
+        inode: INodeNo,
         fh: FileHandle,
         offset: u64,
         data: &[u8],
@@ -293,22 +368,27 @@ impl Filesystem for FuseFrontend {
     ) {
         contain(|| {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
-            let kind = if open_mode(flags).nonblock { RequestKind::NonblockingWrite } else { RequestKind::Other };
+            let mode = open_mode(flags);
+            let kind = if mode.nonblock { RequestKind::NonblockingWrite } else { RequestKind::Other };
             self.writers.record_write(fh.0, owner);
+            self.unwritten.remove(inode.0, fh.0);
+            let cache = self.cache.clone();
+            let offset = cache.before_write(OpenId { inode: inode.0, fh: fh.0 }, offset, data.len() as u64, mode);
             let written = file.write(offset, Bytes::copy_from_slice(data));
-            self.responder.respond(request, kind, written, reply, |reply, length| {
-                reply.written(u32::try_from(length).unwrap_or(u32::MAX));
+            self.responder.respond(request, kind, written, reply, move |reply, length| {
+                let end = offset.saturating_add(length as u64);
+                cache.after_write(inode.0, end, move || reply.written(u32::try_from(length).unwrap_or(u32::MAX)));
             });
         });
     }
 
-    /// After EOPNOTSUPP the kernel copies the data itself, up to the size that it last saw, which for a stream may be
-    /// an estimate. EINVAL makes cp(1) read and write instead.
+    /// After EOPNOTSUPP the kernel would splice the data, up to the size that it has cached. EINVAL makes cp(1) read
+    /// and write instead.
     fn copy_file_range(
         &self,
         _: &Request,
-        source: INodeNo,
-        source_fh: FileHandle,
+        _source: INodeNo,
+        _source_fh: FileHandle,
         _source_offset: u64,
         _: INodeNo,
         _: FileHandle,
@@ -317,10 +397,7 @@ impl Filesystem for FuseFrontend {
         _: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        contain(|| {
-            let is_stream = self.measured.get(source.0, source_fh.0).is_some();
-            reply.error(if is_stream { Errno::EINVAL } else { Errno::EOPNOTSUPP });
-        });
+        reply.error(Errno::EINVAL);
     }
 
     /// Never replies ENOSYS, after which the kernel would report every file of the mount as ready.
@@ -372,6 +449,8 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             self.measured.remove(inode.0, fh.0);
             self.writers.remove(fh.0);
+            self.unwritten.remove(inode.0, fh.0);
+            self.cache.close(OpenId { inode: inode.0, fh: fh.0 });
             self.files.close(fh.0);
             reply.ok();
         });
@@ -380,7 +459,7 @@ impl Filesystem for FuseFrontend {
     fn opendir(&self, request: &Request, inode: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         contain(|| {
             let opened = self.mounted.open_directory(uid(request), inode.0);
-            self.responder.respond(request, RequestKind::Other, opened, reply, |reply, fh| {
+            self.responder.respond(request, RequestKind::Query, opened, reply, |reply, fh| {
                 reply.opened(FileHandle(fh), FopenFlags::empty());
             });
         });
@@ -390,7 +469,7 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let listing = ReaddirBuffer::new(reply.remaining_capacity());
             let listed = self.mounted.readdir(uid(request), inode.0, fh.0, offset, listing);
-            self.responder.respond(request, RequestKind::Other, listed, reply, |reply, listing| listing.send(reply));
+            self.responder.respond(request, RequestKind::Query, listed, reply, |reply, listing| listing.send(reply));
         });
     }
 

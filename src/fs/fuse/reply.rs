@@ -6,6 +6,7 @@
 
 use super::blocked::BlockedRequests;
 use super::mountable::Mountable;
+use super::signals;
 use super::spawn::spawn_eagerly;
 use blixard_fs_tree::Completion;
 use blixard_text::{Code, Refusal};
@@ -13,6 +14,7 @@ use blixard_util::task::TaskKind;
 use fuser::{Errno, Request};
 use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
+use tokio_util::sync::CancellationToken;
 
 static REQUEST: TaskKind = TaskKind::new("fuse-request");
 
@@ -46,9 +48,9 @@ impl_reply!(
 /// Determines whether a signal cancels a request, and which errno it fails with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// May block indefinitely, so a signal cancels it.
+    /// May block indefinitely, so most signals cancel it.
     Read,
-    /// Has no side effects and completes within seconds.
+    /// Has no side effects and completes within seconds. Only a fatal signal cancels it.
     Query,
     /// A write to a file that has O_NONBLOCK set.
     NonblockingWrite,
@@ -62,6 +64,16 @@ impl RequestKind {
             // Files are always writable for poll(2), so on EAGAIN a writer such as Go's runtime would spin or hang.
             (RequestKind::NonblockingWrite, Code::Again) => Errno::EBUSY,
             _ => Errno::from_i32(code.errno()),
+        }
+    }
+
+    /// Resolves when a signal for the calling thread ends the request.
+    async fn ended_by_signal(self, interrupted: &CancellationToken, thread: u32) {
+        interrupted.cancelled().await;
+        match self {
+            RequestKind::Read => signals::ending_read(thread).await,
+            RequestKind::Query => signals::fatal(thread).await,
+            RequestKind::NonblockingWrite | RequestKind::Other => std::future::pending().await,
         }
     }
 
@@ -104,9 +116,9 @@ impl Responder {
             Completion::Now(result) => return finish(result.map_err(|refusal| refusal.code)),
             Completion::Later(future) => future,
         };
-        let (id, uid) = (request.request_id().0, uid(request));
-        let cancel = match self.blocked.register(id, uid, kind == RequestKind::Read) {
-            Ok(cancel) => cancel,
+        let (id, uid, thread) = (request.request_id().0, uid(request), request.pid());
+        let events = match self.blocked.register(id, uid) {
+            Ok(events) => events,
             Err(held) => {
                 let refusal = Refusal::again(format!(
                     "busy: you already have {held} blocked requests; the remaining slots are reserved for other users"
@@ -119,7 +131,8 @@ impl Responder {
         let work = async move {
             tokio::select! {
                 result = future => result.map_err(|refusal| refusal.code),
-                () = cancel.cancelled() => Err(kind.cancel_code()),
+                () = events.unmounted.cancelled() => Err(kind.cancel_code()),
+                () = kind.ended_by_signal(&events.interrupted, thread) => Err(kind.cancel_code()),
             }
         };
         spawn_eagerly(&REQUEST, &self.runtime, work, move |ended| {

@@ -90,6 +90,8 @@ struct Progress {
     fetched: u64,
     /// Fetched but not delivered. It outlives a read that is interrupted.
     pending: BytesMut,
+    /// Each later read fails too, because the kernel drops the error of a read(2) that has got some data.
+    failure: Option<Refusal>,
 }
 
 impl FullReads {
@@ -104,9 +106,16 @@ impl Handle for FullReads {
         let size = self.measured.as_ref().map_or(u64::MAX, |stream| stream.reported_size().unwrap_or(0));
         Completion::Later(Box::pin(async move {
             let mut progress = progress.lock().await;
+            if let Some(failure) = &progress.failure {
+                return Err(failure.clone());
+            }
             while progress.pending.len() < count && (progress.pending.is_empty() || progress.fetched < size) {
                 let wanted = count - progress.pending.len();
-                let part = handle.read(StreamRequest::Next.encode(), wanted).resolve().await?;
+                let part = match handle.read(StreamRequest::Next.encode(), wanted).resolve().await {
+                    Ok(part) => part,
+                    Err(refusal) if progress.fetched == 0 => return Err(refusal),
+                    Err(refusal) => return Err(progress.failure.insert(refusal).clone()),
+                };
                 if part.is_empty() {
                     break;
                 }

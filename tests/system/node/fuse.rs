@@ -14,7 +14,11 @@ fn blocked_cat(node: &Node, path: &str) -> Child {
 
 /// Starts `cat` on a blocking file, and returns once it is blocked in read(2).
 pub fn blocked_cat_at(path: &Path) -> Child {
-    let child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
+    blocked_reader(&mut Command::new("cat"), path)
+}
+
+fn blocked_reader(command: &mut Command, path: &Path) -> Child {
+    let child = command.arg(path).stdout(Stdio::piped()).spawn().unwrap();
     // There is no event for "blocked in a read", so poll the process's wait channel.
     wait_for(format_args!("cat of {path:?} to block"), || {
         let proc_file =
@@ -81,6 +85,33 @@ fn an_interrupted_wait_can_be_read_again() {
     assert!(String::from_utf8_lossy(&seen[..n]).contains("vms/1 "), "{:?}", String::from_utf8_lossy(&seen[..n]));
     assert_dies_from(cat, Signal::INT);
     assert_eq!(node.wait(id), "running");
+}
+
+#[test]
+fn sigchld_and_sigwinch_do_not_end_a_read_and_later_signals_do() {
+    let node = simulated();
+    // Like Node, it handles the signals and does not repeat its read.
+    let script = "
+import ctypes, os, signal, sys
+for number in signal.SIGCHLD, signal.SIGWINCH, signal.SIGUSR1:
+    signal.signal(number, lambda *_: None)
+libc = ctypes.CDLL(None, use_errno=True)
+print(libc.read(os.open(sys.argv[1], os.O_RDONLY), ctypes.create_string_buffer(1), 1), ctypes.get_errno())
+";
+    let send = |reader: &Child, signal| kill_process(Pid::from_child(reader), signal).unwrap();
+    let output = |reader: Child| String::from_utf8(reader.wait_with_output().unwrap().stdout).unwrap();
+    let [patient, interrupted, terminated, killed] = [(); 4].map(|()| {
+        let reader = blocked_reader(Command::new("python3").args(["-c", script]), &node.mount().join("vms/events"));
+        send(&reader, Signal::CHILD);
+        send(&reader, Signal::WINCH);
+        reader
+    });
+    send(&interrupted, Signal::USR1);
+    assert_eq!(output(interrupted), "-1 4\n");
+    assert_dies_from(terminated, Signal::TERM);
+    assert_dies_from(killed, Signal::KILL);
+    node.new_vm("image=tiny").unwrap();
+    assert_eq!(output(patient), "1 0\n");
 }
 
 /// A client that gets EINTR retries, as Python does, which would run the command twice.

@@ -106,7 +106,7 @@ impl ScriptVm {
         self.boot_image(&peer("peer"), script)
     }
 
-    fn boot_image(&self, image: &Path, script: &str) -> String {
+    pub fn boot_image(&self, image: &Path, script: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
         let name = match self.mode {
             ScriptMode::Console => "script",
@@ -143,7 +143,7 @@ impl ScriptVm {
 }
 
 /// A node that also listens on loopback TCP, and its port.
-fn listening_node(hypervisor: &str, socket: &Path) -> (Node, u16) {
+pub fn listening_node(hypervisor: &str, socket: &Path) -> (Node, u16) {
     let (port, images) = (reserve_port(), images());
     let (unix, tcp) = (format!("unix!{}", socket.display()), format!("tcp!127.0.0.1!{port}"));
     let images = images.to_str().unwrap();
@@ -165,7 +165,7 @@ fn node_with_tls() -> (Node, u16, String) {
 }
 
 /// A cpio archive with `blixard` and util-linux's `mount` in /usr/bin.
-fn programs() -> Vec<u8> {
+pub fn programs() -> Vec<u8> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/node/machine.sh");
     let packed = Command::new(script).arg(env!("CARGO_BIN_EXE_blixard")).output().unwrap();
     assert!(packed.status.success(), "{}", String::from_utf8_lossy(&packed.stderr));

@@ -35,6 +35,7 @@ mod packaging;
 mod privacy;
 mod proxy;
 mod quotas;
+mod readers;
 mod reference;
 mod releases;
 mod remote_mount;
