@@ -34,6 +34,7 @@ pub mod relay;
 pub mod sockets;
 pub mod stat;
 pub mod tls;
+mod watchdog;
 
 pub use dialect::Dialect;
 pub use field::{Data, DirEntry, Extended, List, Malformed, NumericId, Qid};

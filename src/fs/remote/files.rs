@@ -1,5 +1,5 @@
 //! Open files of a remote tree. After a connection loss a file is reopened at its next use. If it cannot resume where
-//! it was, one read fails with EIO.
+//! it was, its reads fail with EIO. A live stream, such as `events`, fails only once.
 
 use super::link::Origin;
 use super::link::RemoteSession;
@@ -19,6 +19,11 @@ use std::time::{Duration, Instant};
 const PREFETCH_BYTES: u32 = 8 * 1024;
 /// The read timeout for files that are not streams.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The streams that wait and then give one line, which any node can give.
+const REPEATABLE: [&str; 3] = ["wait", "ready", "sync"];
+/// The streams that are still of use after a gap.
+const LIVE: [&str; 2] = ["events", "console"];
 
 /// The file as opened on one connection.
 struct SessionFile {
@@ -237,7 +242,7 @@ impl RemoteFile {
 
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
         let session = self.shared.link.session().await?;
-        if self.is_guests(&session, &["wait", "ready"]) && !self.was_read.load(Ordering::SeqCst) {
+        if self.is_named(&REPEATABLE) && !self.was_read.load(Ordering::SeqCst) {
             return self.await_line(count).await;
         }
         if self.unreported_gap.swap(false, Ordering::SeqCst) {
@@ -245,7 +250,9 @@ impl RemoteFile {
         }
         let file = match self.file_on(&session) {
             Some(file) => file,
-            None if self.mark_loss_reported() => return Err(gap_error()),
+            // Programs read on after an error, as BusyBox's cat does after sendfile(2). They must not get the start of
+            // the data again, or the usage text in place of a reply.
+            None if self.mark_loss_reported() || !self.is_named(&LIVE) => return Err(gap_error()),
             None => self.reopen(&session, 0).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))?,
         };
         self.was_read.store(true, Ordering::SeqCst);
@@ -262,10 +269,15 @@ impl RemoteFile {
     /// Whether it is one of these files, in a guest's mount.
     fn is_guests(&self, session: &RemoteSession, names: &[&str]) -> bool {
         let is_guest = matches!(session.origin, Origin::Host { .. });
-        is_guest && self.shared.inodes.name(self.inode).is_some_and(|name| names.contains(&name.as_str()))
+        is_guest && self.is_named(names)
     }
 
-    /// A guest that saves its memory is frozen in this read, and each of its forks wakes here on a new connection.
+    fn is_named(&self, names: &[&str]) -> bool {
+        self.shared.inodes.name(self.inode).is_some_and(|name| names.contains(&name.as_str()))
+    }
+
+    /// Asks again on each new connection, as after the loss of a node. A guest that saves its memory is frozen in this
+    /// read, and each of its forks wakes here.
     async fn await_line(&self, count: u32) -> Result<Bytes, Refusal> {
         let mut session = self.shared.link.session().await?;
         loop {

@@ -154,9 +154,12 @@ impl RemoteShared {
     {
         let session = self.link.session().await?;
         let error = match act(session.clone()).await {
-            Err(error) if error.is_connection_loss() => error,
-            other => return other.map_err(|error| error.into_refusal(RequestEffect::ReadOnly)),
+            Ok(value) => return Ok(value),
+            Err(error) => error,
         };
+        if !self.link.is_lost(&session, &error).await {
+            return Err(error.into_refusal(RequestEffect::ReadOnly));
+        }
         blixard_util::debug!(%error, "retrying on the next connection");
         let session = self.link.next_session(&session).await?;
         act(session).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))

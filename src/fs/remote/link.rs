@@ -93,7 +93,9 @@ impl RemoteSession {
     }
 
     async fn connect_to(dial: &Dial, options: &ClientOptions, number: u64) -> Result<RemoteSession, ClientError> {
-        RemoteSession::start(Client::connect_with(dial, options).await?, Origin::Node(dial.clone()), number).await
+        let client = Client::connect_with(dial, options).await?;
+        client.start_watchdog();
+        RemoteSession::start(client, Origin::Node(dial.clone()), number).await
     }
 
     async fn start(client: Client, origin: Origin, number: u64) -> Result<RemoteSession, ClientError> {
@@ -150,6 +152,7 @@ pub struct ServerLink {
     state: watch::Receiver<LinkState>,
     data_bytes_max: u32,
     reconnector: Arc<LinkedTask>,
+    has_other_nodes: bool,
 }
 
 impl ServerLink {
@@ -158,16 +161,17 @@ impl ServerLink {
         let session = Arc::new(RemoteSession::connect(&nodes, &options, None).await?);
         let data_bytes_max = session.data_bytes_max();
         let (sender, state) = watch::channel(LinkState::Up(session.clone()));
+        let has_other_nodes = nodes.dials().len() > 1;
         let reconnector = Reconnector { nodes, options, state: sender };
         let reconnector = Arc::new(RECONNECTOR.link(reconnector.run(session)));
-        Ok(ServerLink { state, data_bytes_max, reconnector })
+        Ok(ServerLink { state, data_bytes_max, reconnector, has_other_nodes })
     }
 
     /// The link of a guest. Its host makes the connections, and names the guest's current start with each.
     pub fn to_host(connections: mpsc::Receiver<(UnixStream, String)>) -> ServerLink {
         let (sender, state) = watch::channel(LinkState::Reconnecting);
         let reconnector = Arc::new(RECONNECTOR.link(follow_host(connections, sender)));
-        ServerLink { state, data_bytes_max: WRITE_BYTES_MAX, reconnector }
+        ServerLink { state, data_bytes_max: WRITE_BYTES_MAX, reconnector, has_other_nodes: false }
     }
 
     /// Resolves with the reason if the link can no longer reconnect.
@@ -187,6 +191,15 @@ impl ServerLink {
             return Ok(session.clone());
         }
         self.wait_for_session(|_| true).await
+    }
+
+    /// Whether a request has failed because its connection is lost.
+    pub(super) async fn is_lost(&self, session: &RemoteSession, error: &RemoteError) -> bool {
+        // A request times out before the watchdog gives up. Its verdict is worth the wait if another node can answer.
+        if self.has_other_nodes && matches!(error, RemoteError::Client(ClientError::TimedOut(_))) {
+            return session.client.probe().await.is_err();
+        }
+        error.is_connection_loss()
     }
 
     /// The connection that replaces a lost one.

@@ -8,6 +8,7 @@
 use super::ClientError;
 use crate::frame::{FrameReader, FrameWriter};
 use crate::tls::describe_disconnect;
+use crate::watchdog::{LOSS_REASON, PROBE, PROBE_TAG, Verdict, Watchdog};
 use crate::{Dialect, Header, Malformed, Reply, Request, print};
 use blixard_util::mutants::{Mutant, injected};
 use blixard_util::task::TaskKind;
@@ -18,7 +19,7 @@ use std::future::poll_fn;
 use std::io::Write;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, oneshot};
@@ -89,6 +90,7 @@ struct MuxState {
     /// When the driver next checks for timeouts, no later than the earliest deadline. One timer serves all requests and
     /// is not cancelled by a reply, so most requests need no timer operation.
     timer_deadline: Option<Instant>,
+    watchdog: Option<Watchdog>,
 }
 
 /// The state of a connection, shared by the callers and the driver.
@@ -132,6 +134,7 @@ impl Connection {
             msize,
             next_fid: 1,
             timer_deadline: None,
+            watchdog: None,
         };
         let (tags, untimed) = (Semaphore::new(REQUESTS_MAX.into()), Semaphore::new(UNTIMED_REQUESTS_MAX));
         let disconnected = CancellationToken::new();
@@ -147,6 +150,14 @@ impl Connection {
     /// Sets the msize that Rversion negotiated.
     pub fn set_msize(&self, msize: u32) {
         self.state().msize = msize;
+    }
+
+    pub fn start_watchdog(&self) {
+        let mut state = self.state();
+        state.watchdog.get_or_insert_with(Watchdog::new);
+        if let Some(driver) = &state.driver {
+            driver.wake_by_ref();
+        }
     }
 
     /// The maximum payload of one message.
@@ -408,7 +419,7 @@ impl Connection {
         }
         loop {
             match input.poll_fill(source, context) {
-                Poll::Pending => return Poll::Pending,
+                Poll::Pending => return self.state().poll_watchdog(context),
                 Poll::Ready(Ok(0)) => return Poll::Ready("the server closed it".into()),
                 Poll::Ready(Ok(_)) => {}
                 Poll::Ready(Err(error)) => return Poll::Ready(describe_disconnect(&error)),
@@ -421,7 +432,18 @@ impl Connection {
 
     fn dispatch_replies(&self, input: &mut FrameReader) -> Result<(), ProtocolViolation> {
         let mut state = self.state();
+        if let Some(watchdog) = &mut state.watchdog {
+            watchdog.reset();
+        }
         while let Some((header, body)) = input.message(state.msize)? {
+            if let Some(watchdog) = &mut state.watchdog
+                && watchdog.is_probing
+                && header.tag == PROBE_TAG
+            {
+                watchdog.is_probing = false;
+                input.consume(header);
+                continue;
+            }
             if self.print_messages {
                 self.print_reply(header, body);
             }
@@ -476,6 +498,24 @@ impl MuxState {
             // The driver will hit the same error and close the connection.
             driver.wake();
         }
+    }
+
+    /// Probes a silent server. Ready, with the reason, if the server is lost.
+    fn poll_watchdog(&mut self, context: &mut Context<'_>) -> Poll<String> {
+        while let Some(watchdog) = &mut self.watchdog {
+            match ready!(watchdog.poll(context)) {
+                _ if self.slots.is_empty() => watchdog.reset(),
+                Verdict::Wait => {}
+                Verdict::Probe => {
+                    watchdog.is_probing = true;
+                    // A Tflush is too short to fail encoding.
+                    let _ = self.output.request(Dialect::L, PROBE_TAG, &PROBE);
+                    self.send();
+                }
+                Verdict::Lost => return Poll::Ready(LOSS_REASON.to_owned()),
+            }
+        }
+        Poll::Pending
     }
 
     /// Ensures that the driver checks for timeouts no later than `deadline`.

@@ -209,6 +209,17 @@ impl Client {
         Ok(client)
     }
 
+    /// From now on, closes the connection if the server owes a reply and answers no probe. TCP alone would take a
+    /// minute, which suits a client that cannot resume its work on a new connection.
+    pub fn start_watchdog(&self) {
+        self.connection.start_watchdog();
+    }
+
+    /// Waits until the server has answered a probe, or the connection has closed.
+    pub async fn probe(&self) -> Result<(), ClientError> {
+        self.connection.call(None, &super::watchdog::PROBE).await.map(drop)
+    }
+
     /// Resolves when the connection has closed.
     pub async fn closed(&self) {
         self.connection.disconnected().await;

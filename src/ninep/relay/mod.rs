@@ -13,7 +13,8 @@ mod upstream;
 
 use super::client::{ClientOptions, ConnectError, NodeList};
 use super::frame::{FrameReader, FrameWriter};
-use super::{Dialect, Header, MSIZE_MIN, Malformed, NOTAG, Reply, Request};
+use super::watchdog::{LOSS_REASON, PROBE, PROBE_TAG, Verdict, Watchdog};
+use super::{Dialect, Header, MSIZE_MIN, Malformed, Reply, Request};
 use blixard_text::Dial;
 use session::{Fault, Link, Route, Session};
 use std::future::poll_fn;
@@ -22,7 +23,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, timeout};
 use upstream::Upstream;
 
 /// While this much is unsent in one direction, the relay reads no more for it. One message may exceed it.
@@ -31,12 +32,6 @@ const UNSENT_BYTES_MAX: usize = 256 * 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time allowed for the remaining replies after the client has closed its sending side.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// A read may block for ever, so a node that owes replies and is silent for this long is sent a probe.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of silent intervals after which the node counts as lost.
-const SILENT_INTERVALS_MAX: u32 = 4;
-/// The tag of a probe. Clients allocate low tags first.
-const PROBE_TAG: u16 = NOTAG - 1;
 const TVERSION: u8 = 100;
 
 /// The reason that the relay dropped its client.
@@ -57,8 +52,6 @@ pub async fn relay(
     options: &ClientOptions,
     local_user: Option<u32>,
 ) -> Result<(), RelayError> {
-    let mut ticks = interval(PROBE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut relay = Relay {
         nodes,
         options,
@@ -70,7 +63,7 @@ pub async fn relay(
         node: None,
         dial: None,
         failure: None,
-        watchdog: Watchdog { ticks, silent_intervals: 0, is_probing: false },
+        watchdog: Watchdog::new(),
     };
     loop {
         match poll_fn(|context| relay.poll_event(context)).await? {
@@ -98,14 +91,6 @@ enum Step {
     Blocked,
     Progressed,
     Event(Event),
-}
-
-/// Detects a node that has stopped answering without closing the connection.
-struct Watchdog {
-    ticks: Interval,
-    silent_intervals: u32,
-    /// A probe is unanswered.
-    is_probing: bool,
 }
 
 struct Relay<'a> {
@@ -159,7 +144,7 @@ impl Relay<'_> {
         match node.poll_fill(context) {
             Poll::Pending => return Ok(Step::Blocked),
             Poll::Ready(Err(reason)) => return Ok(Step::Event(Event::NodeLost(reason))),
-            Poll::Ready(Ok(())) => self.watchdog.silent_intervals = 0,
+            Poll::Ready(Ok(())) => self.watchdog.reset(),
         }
         loop {
             let (header, body) = match node.input.message(session.msize) {
@@ -220,18 +205,17 @@ impl Relay<'_> {
     fn watch_node(&mut self, context: &mut Context<'_>) -> Result<Step, RelayError> {
         let (Some(node), Some(session)) = (&mut self.node, &self.session) else { return Ok(Step::Blocked) };
         let watchdog = &mut self.watchdog;
-        if (session.is_idle() && !watchdog.is_probing) || watchdog.ticks.poll_tick(context).is_pending() {
+        if session.is_idle() && !watchdog.is_probing {
             return Ok(Step::Blocked);
         }
-        watchdog.silent_intervals += 1;
-        if watchdog.silent_intervals > SILENT_INTERVALS_MAX {
-            return Ok(Step::Event(Event::NodeLost("it has stopped answering".to_owned())));
-        }
-        // The first tick may come at any time after the last reply.
-        if watchdog.silent_intervals > 1 && !watchdog.is_probing && !session.is_pending(PROBE_TAG) {
-            // A flush of no request is answered at once and changes nothing.
-            node.output.request(session.dialect, PROBE_TAG, &Request::Flush { oldtag: NOTAG })?;
-            watchdog.is_probing = true;
+        match watchdog.poll(context) {
+            Poll::Pending => return Ok(Step::Blocked),
+            Poll::Ready(Verdict::Lost) => return Ok(Step::Event(Event::NodeLost(LOSS_REASON.to_owned()))),
+            Poll::Ready(Verdict::Probe) if !session.is_pending(PROBE_TAG) => {
+                node.output.request(session.dialect, PROBE_TAG, &PROBE)?;
+                watchdog.is_probing = true;
+            }
+            Poll::Ready(Verdict::Probe | Verdict::Wait) => {}
         }
         Ok(Step::Progressed)
     }
@@ -285,7 +269,7 @@ impl Relay<'_> {
 
     fn adopt_node(&mut self, dial: Dial, node: Upstream) {
         (self.dial, self.node, self.failure) = (Some(dial), Some(node), None);
-        (self.watchdog.silent_intervals, self.watchdog.is_probing) = (0, false);
+        self.watchdog = Watchdog::new();
     }
 
     fn record_failure(&mut self, error: &ConnectError) {

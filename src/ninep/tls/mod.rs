@@ -288,6 +288,8 @@ pub fn describe_disconnect(error: &io::Error) -> String {
             "the server rejected this identity ({alert:?}): it may be revoked, expired or from another cluster, or \
              its user may be disabled; see the server's log"
         ),
+        // rustls reports a close without its alert at length, with a link to its manual.
+        _ if error.kind() == io::ErrorKind::UnexpectedEof => "the server closed it".to_owned(),
         _ => error.to_string(),
     }
 }

@@ -2,6 +2,7 @@
 //! are tested in a guest, by `kernel_client`.
 
 use super::fixture::{Node, init_cluster, simulated};
+use super::fuse::{assert_dies_from, blocked_cat_at};
 use super::remote_mount::RemoteMount;
 use super::secure_node::{SecureNode, ca_stdout};
 use crate::support::wait::{TEST_TIMEOUT, wait_for};
@@ -370,6 +371,39 @@ fn the_proxy_and_the_mount_helper_explain_bad_input() {
 
 mod slow {
     use super::*;
+
+    /// Takes the watchdog's 25 seconds.
+    #[test]
+    fn a_mount_leaves_a_silent_node_and_asks_again() {
+        let node = simulated();
+        let first = Proxy::start(node.dir(), "first", &node.dial());
+        let [remote, healthy] =
+            [format!("{},{}", first.dial(), node.dial()), node.dial()].map(|at| RemoteMount::at(&at));
+        node.write("jobs/new", "cmd=true at=1h").unwrap();
+        let waiting = blocked_cat_at(&remote.path().join("jobs/1/wait"));
+        let mut patient = blocked_cat_at(&healthy.path().join("vms/events"));
+        let mut backup = std::fs::File::open(remote.path().join("backup")).unwrap();
+        backup.read_exact(&mut [0; 100]).unwrap();
+        first.signal(Signal::STOP);
+
+        let stuck = Command::new("cat").arg(remote.path().join("version")).spawn().unwrap();
+        wait_for("the lookup to block", || {
+            let channel = std::fs::read_to_string(format!("/proc/{}/wchan", stuck.id())).unwrap();
+            channel.contains("fuse") || channel.contains("request_wait")
+        });
+        assert_dies_from(stuck, Signal::KILL);
+        assert!(!remote.log_text().contains("lost the connection"), "the killed reader has waited for the node");
+
+        assert!(std::fs::read_to_string(remote.path().join("me")).unwrap().contains("user root"));
+        node.write("jobs/1/ctl", "cancel").unwrap();
+        assert_eq!(waiting.wait_with_output().unwrap().stdout, b"cancelled\n");
+        for _ in 0..2 {
+            backup.read(&mut [0; 100]).expect_err("a cut stream does not start again");
+        }
+        node.new_vm("image=tiny").unwrap();
+        patient.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        assert_dies_from(patient, Signal::INT);
+    }
 
     /// Takes the watchdog's 25 seconds.
     #[test]

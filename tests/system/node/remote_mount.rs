@@ -63,7 +63,7 @@ impl RemoteMount {
         self.dir.path().join("trace")
     }
 
-    fn log_text(&self) -> String {
+    pub fn log_text(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap()
     }
 
