@@ -223,6 +223,10 @@ impl Filesystem for Router {
         let mut options = FopenFlags::empty();
         options.set(FopenFlags::FOPEN_KEEP_CACHE, keeps_pages);
         options.set(FopenFlags::FOPEN_NOFLUSH, !writes);
+        // The file may have grown after the kernel has checked its attributes for this open.
+        if share.files.inode(id).is_ok_and(|mut inode| std::mem::take(&mut inode.has_grown)) {
+            return share.files.link.delay_open(id, handle, reply, options);
+        }
         reply.opened(FileHandle(handle), options);
     }
 

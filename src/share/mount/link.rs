@@ -7,14 +7,14 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::time::Duration;
 
-use fuser::Errno;
+use fuser::{Errno, FileHandle, FopenFlags, ReplyOpen};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::events::Batch;
 use super::prefetch::Prefetcher;
 use super::replica::{Invalidation, Replica};
 use super::stream::{EndSignal, Stream};
-use crate::protocol::{self, DATA_BYTES_MAX, FileId, Message, Reply, Request, Start, Version};
+use crate::protocol::{self, DATA_BYTES_MAX, FileId, Handle, Message, Reply, Request, Start, Version};
 
 /// The share ends if a request is pending and nothing arrives for this long, or at most twice that.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -50,6 +50,8 @@ pub(super) struct State {
     /// The batches of invalidations that were taken, and those of them that the kernel has got.
     batches_taken: u64,
     batches_done: u64,
+    /// Each is a blocked thread of the guest. A dropped reply fails with EIO.
+    delayed_opens: HashMap<Handle, (ReplyOpen, FopenFlags)>,
 }
 
 pub(super) struct Link {
@@ -82,6 +84,7 @@ impl Link {
             phase: Phase::Serving,
             batches_taken: 0,
             batches_done: 0,
+            delayed_opens: HashMap::new(),
         };
         let link = Link {
             version: start.version,
@@ -180,6 +183,23 @@ impl Link {
         self.on_invalidation.notify_all();
     }
 
+    /// Replies to an open once the kernel has the file's new size.
+    pub(super) fn delay_open(&self, file: FileId, handle: Handle, reply: ReplyOpen, options: FopenFlags) {
+        let mut state = self.state();
+        if state.phase != Phase::Ended {
+            state.delayed_opens.insert(handle, (reply, options));
+            state.replica.invalidations.extend([Invalidation::Size(file), Invalidation::Open(handle)]);
+            self.on_invalidation.notify_all();
+        }
+    }
+
+    pub(super) fn finish_open(&self, handle: Handle) {
+        let delayed = self.state().delayed_opens.remove(&handle);
+        if let Some((reply, options)) = delayed {
+            reply.opened(FileHandle(handle), options);
+        }
+    }
+
     /// Waits until the kernel knows of all changes so far. A FUSE thread must not call this: the kernel may need it.
     pub(super) fn wait_for_invalidations(&self) -> Result<(), Errno> {
         let mut state = self.state();
@@ -238,6 +258,7 @@ impl Link {
     /// Fails all that wait.
     pub(super) fn end(&self) {
         self.state().phase = Phase::Ended;
+        self.state().delayed_opens.clear();
         self.end_signal.raise();
         for waiters in [&self.on_answer, &self.on_invalidation, &self.on_invalidated, &self.on_event, &self.on_phase] {
             waiters.notify_all();

@@ -231,7 +231,8 @@ impl Share {
         let replay =
             Replay { files: files.clone(), mount: own_mount.clone(), staging: staging.clone(), cache: cache.clone() };
         self.end_after(move || replay.run())?;
-        self.spawn(move |link| invalidate(link, &cache))?;
+        let mount = own_mount.clone();
+        self.spawn(move |link| invalidate(link, &cache, &mount))?;
 
         let replies = Arc::new(replies);
         let names = Names {
@@ -330,7 +331,7 @@ impl Drop for EndOnDrop {
     }
 }
 
-fn invalidate(link: &Link, cache: &KernelCache) {
+fn invalidate(link: &Link, cache: &KernelCache, mount: &OwnMount) {
     for invalidation in std::iter::from_fn(|| link.next_invalidations()).flatten() {
         match invalidation {
             Invalidation::Name(place) => cache.invalidate_name(&place),
@@ -338,6 +339,8 @@ fn invalidate(link: &Link, cache: &KernelCache) {
             Invalidation::AwaitLookups(dir) => cache.invalidate_name(&Place { dir, name: "/".into() }),
             Invalidation::Attributes(id) => cache.invalidate_attributes(id),
             Invalidation::Data(id) => cache.invalidate_data(id),
+            Invalidation::Size(id) => mount.refresh_attributes(id),
+            Invalidation::Open(handle) => link.finish_open(handle),
             Invalidation::CatchUp(token) => drop(link.send(&[Request::CaughtUp(token)], Recipient::Nobody)),
         }
     }

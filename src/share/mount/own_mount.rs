@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{AtFlags, Mode, OFlags, openat, statat};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
@@ -62,6 +62,17 @@ impl OwnMount {
         let outcome = calls(dirs);
         self.callers.lock().retain(|caller| *caller != thread);
         Ok(outcome?)
+    }
+
+    /// Has the kernel fetch the invalidated attributes of a file, if that is open. An open fetches them itself.
+    pub(super) fn refresh_attributes(&self, id: FileId) {
+        let name = match self.link.state().replica.get(id) {
+            Ok(inode) if !inode.opens.is_empty() => inode.names.last().cloned(),
+            _ => None,
+        };
+        if let Some(place) = name {
+            let _deleted = self.call([&place], |[dir]| statat(dir, &place.name, AtFlags::SYMLINK_NOFOLLOW).map(drop));
+        }
     }
 
     /// Sends what programs have written through mappings of this file. The kernel does that at every close.

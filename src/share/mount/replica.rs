@@ -32,6 +32,8 @@ pub(super) struct Inode {
     pub(super) is_known: bool,
     /// The pages that the kernel has of it are current.
     pub(super) keeps_pages: bool,
+    /// Another user has made it longer since its last open.
+    pub(super) has_grown: bool,
     /// It has lost a name, and no event says how many are left.
     pub(super) needs_stat: bool,
     /// The number of the last request that wrote to it.
@@ -78,6 +80,10 @@ pub(super) enum Invalidation {
     AwaitLookups(FileId),
     Attributes(FileId),
     Data(FileId),
+    /// The kernel must get the new size of this file if it is open. Unlike read(2), splice(2) does not ask for it.
+    Size(FileId),
+    /// The reply to this open awaits all of the above.
+    Open(Handle),
     /// The server awaits this token, after all of the above.
     CatchUp(u8),
 }
@@ -302,6 +308,7 @@ impl Replica {
         // A read changes only the time of access.
         inode.attributes.accessed = new.accessed;
         let is_changed = inode.attributes != new || cause == Cause::HostWrite;
+        let has_grown = new.size > inode.attributes.size;
         inode.attributes = new;
         inode.needs_stat = false;
         if cause == Cause::Guest {
@@ -312,6 +319,10 @@ impl Replica {
             if inode.is_known {
                 self.invalidations.extend(inode.names.iter().map(|name| Invalidation::AwaitLookups(name.dir)));
                 self.invalidations.insert(Invalidation::Data(id));
+                if has_grown {
+                    inode.has_grown = true;
+                    self.invalidations.insert(Invalidation::Size(id));
+                }
             }
         }
     }
@@ -350,6 +361,7 @@ impl Inode {
             contents: Contents::Unfetched,
             is_known: false,
             keeps_pages: false,
+            has_grown: false,
             needs_stat: false,
             last_write: 0,
             replaced_another: None,

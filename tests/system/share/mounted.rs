@@ -206,3 +206,24 @@ fn a_new_command_sees_a_change_that_has_no_event() {
     share.catch_up(true);
     assert_eq!(shell(&share.guest, "cat dir/file"), "newer");
 }
+
+/// sendfile(2) stops at the size that the kernel has cached, and does not ask whether that is current.
+#[test]
+fn sendfile_gets_all_of_a_file_that_has_grown() {
+    let share = Mounted::new();
+    let [host, guest] = [&share.host, &share.guest].map(|root| root.join("file"));
+    let sent_bytes = |file: &File| rustix::fs::sendfile(tempfile::tempfile().unwrap(), file, Some(&mut 0), 1 << 20);
+    fs::write(&guest, "x").unwrap();
+    for length in 2..100 {
+        let held = File::open(&guest).unwrap();
+        File::options().append(true).open(&host).unwrap().write_all(b"x").unwrap();
+        if length % 2 == 0 {
+            held.lock().unwrap();
+            assert_eq!(sent_bytes(&held), Ok(length), "after a lock");
+        } else {
+            drop(held);
+            File::create_new(share.guest.join(format!("{length}.lock"))).unwrap();
+            assert_eq!(sent_bytes(&File::open(&guest).unwrap()), Ok(length), "after a lock file");
+        }
+    }
+}
