@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
     ("cli", &["api", "backup", "client", "command", "ninep", "userdata"]),
+    ("cli::jobs::follow", &["cli", "client", "command", "fs::tree", "ninep"]),
     ("cli::guest_access::cpu", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::share", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "command", "guest::ssh_keys", "ninep"]),
@@ -56,7 +57,10 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("rtnetlink", &["engine::host::net::links", "engine::host::net::overlay::devices"]),
     ("rusqlite", &["engine::storage::archive::sqlite"]),
     ("seccompiler", &["engine::adapters::process"]),
-    ("tar", &["backup", "cli", "engine::agent::images::registry", "engine::agent::jobs", "oci"]),
+    (
+        "tar",
+        &["backup", "cli", "engine::agent::images::registry", "engine::agent::jobs", "fs::jobs::tar_prefix", "oci"],
+    ),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
 ];

@@ -1,7 +1,7 @@
 //! The commands that talk to a running node. They are ordinary 9P clients.
 
 use super::files::{self, WaitTimeout};
-use super::{context, guest_access, history, image, jobs, secret, specs, vms};
+use super::{context, guest_access, history, image, job_link, jobs, secret, specs, vms};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print, print_error, warn};
@@ -85,6 +85,7 @@ impl ConnectArgs {
         if self.has_identity_flag() && !nodes.uses_tls() {
             warn(format!("{nodes} knows you by your uid, so --identity has no effect; add --at HOST to use it"));
         }
+        job_link::remember_nodes(&nodes, &options);
         nodes
             .connect(&ClientOptions { large_messages, ..options })
             .await
@@ -220,6 +221,12 @@ pub(super) enum ClientCommand {
     },
     /// Print a VM's console log, or the output of the job with this number
     Logs(jobs::Logs),
+    /// Wait until jobs have ended, and print their states; exits with 1 unless all have succeeded
+    Wait {
+        /// The job numbers
+        #[arg(required = true, value_name = "JOB")]
+        jobs: Vec<u64>,
+    },
     /// Cancel jobs
     Cancel {
         /// The job numbers
@@ -259,7 +266,9 @@ pub(super) fn run_as_step(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
     let on_failure = match verb {
         ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
         ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
-        ClientCommand::Exec(_) | ClientCommand::Shell(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+        ClientCommand::Exec(_) | ClientCommand::Shell(_) | ClientCommand::Wait { .. } => {
+            ExitCode::from(jobs::EXIT_NEVER_RAN)
+        }
         _ => ExitCode::FAILURE,
     };
     finish(connect_and_run(at, verb), on_failure)
@@ -336,6 +345,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
             Err(_name) => vms::logs::run(client, logs).await,
         },
         ClientCommand::VmLogs(logs) => vms::logs::run(client, logs).await,
+        ClientCommand::Wait { jobs } => return jobs::wait(client, jobs).await,
         ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
         ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
         ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,

@@ -1,6 +1,7 @@
 //! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
 
 use super::{spec_file, userdata};
+use crate::job_link::{Link, await_end};
 use blixard_api::call::{Line, Outcome, asks_for_call_reply};
 use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_client::Cluster;
@@ -106,9 +107,15 @@ pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> 
 
 /// An object's `wait` file, for `--wait`.
 pub(super) struct WaitFile {
-    file: ClientFile,
+    source: WaitSource,
     path: String,
     limit: Option<Duration>,
+}
+
+enum WaitSource {
+    File(ClientFile),
+    /// A job's number never changes, so its file can be opened again on another connection.
+    Job(Link, u64),
 }
 
 impl WaitFile {
@@ -120,15 +127,26 @@ impl WaitFile {
     ) -> Result<Option<WaitFile>, Failure> {
         let Some(WaitTimeout(limit)) = wait else { return Ok(None) };
         let path = format!("{directory}/wait");
-        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-        Ok(Some(WaitFile { file, path, limit }))
+        let source = match directory.trim_start_matches('/').strip_prefix("jobs/").map(str::parse) {
+            Some(Ok(job)) => WaitSource::Job(Link::new(client), job),
+            _ => WaitSource::File(client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?),
+        };
+        Ok(Some(WaitFile { source, path, limit }))
     }
 
     /// `fails` lists further states that count as a failure unless the user asked for them.
     pub(super) async fn print_state(&self, fails: &[&str]) -> Result<(), Failure> {
-        let WaitFile { file, path, limit } = self;
+        let WaitFile { source, path, limit } = self;
         let label = format!("waiting for {path}");
-        let reading = progress::with_spinner(&label, file.read(0));
+        let reading = progress::with_spinner(&label, async {
+            match source {
+                WaitSource::File(file) => file.read(0).await.map(Vec::from).map_err(at(path)),
+                WaitSource::Job(link, job) => {
+                    let state = link.resuming(async |client| await_end(client, *job).await).await?;
+                    Ok(format!("{state}\n").into_bytes())
+                }
+            }
+        });
         let line = match *limit {
             None => reading.await,
             Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitTimedOut {
@@ -136,7 +154,7 @@ impl WaitFile {
                 limit: duration::print(limit.as_millis().try_into().unwrap_or(u64::MAX)),
             })?,
         };
-        let line = line.map_err(at(path))?;
+        let line = line?;
         print(&line)?;
         // The state of a VM or a job.
         let line = String::from_utf8_lossy(&line);

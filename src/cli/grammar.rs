@@ -14,7 +14,7 @@ const GROUPS: [(&str, &str, Option<&str>); 10] = [
     ("Guests", "shell exec cpu share ssh cp console logs forward dial exportfs", Some("vm")),
     ("Disks and moves", "snapshot clone fork migrate backup restore-vm", Some("vm")),
     ("Spec files", "export diff apply inventory", None),
-    ("Jobs", "run jobs cancel", None),
+    ("Jobs", "run jobs wait cancel", None),
     (
         "Other objects; each has list, show, create and its verbs",
         "vm volume storage hostdev plan node image pool users queue hook secret tofu operation adapter",

@@ -19,7 +19,7 @@ Blixard runs virtual machines, containers and jobs on a cluster.
 VMs:      list show launch start stop restart kill set rename delete
 Guests:   shell exec ssh cp logs console forward cpu share
 Copies:   snapshot clone fork migrate backup restore-vm
-Jobs:     run jobs cancel
+Jobs:     run jobs wait cancel
 Objects:  image volume secret pool node user plan, each with 'list' and more
 Cluster:  status top dashboard whoami login context cluster doctor serve
 Files:    export diff apply for spec files; ls cat write mount for the tree

@@ -19,6 +19,7 @@ mod help;
 mod history;
 mod image;
 mod image_name;
+mod job_link;
 mod jobs;
 #[cfg_attr(not(target_os = "linux"), path = "not_linux.rs")]
 mod linux;

@@ -50,6 +50,7 @@ use blixard_engine_state::NodeId;
 use core::log_index::LogIndexCache;
 use core::server::Extension;
 use jobs::explain::ExplainCache;
+use jobs::followers::Followers;
 use std::path::PathBuf;
 use std::sync::Arc;
 use vms::exec::ExecSessions;
@@ -66,6 +67,7 @@ impl Server {
             Arc::new(Drafts::default()),
             Arc::new(vms::disk::write::FinalSizes::default()),
             Arc::new(ExplainCache::default()),
+            Arc::new(Followers::default()),
             Arc::new(LogIndexCache::default()),
             Arc::new(history::QuerySlots::default()),
             Arc::new(metrics::ScrapeSlots::default()),

@@ -141,7 +141,14 @@ impl JobClient {
             let keyed = random.percent(40);
             let key = if keyed { format!(" id=k{token}") } else { String::new() };
             let attrs = random_attrs(&mut random, &nodes, &others, !command.contains("deadline="));
-            (format!("{command}{none} env={TOKEN}={token}{attrs}{key}"), behavior, keyed, keyed && random.percent(40))
+            let is_array = behavior != JobBehaviour::Copy && token.is_multiple_of(8);
+            let array = if is_array { format!(" count=3 running-max={}", 1 + token / 8 % 2) } else { String::new() };
+            (
+                format!("{command}{none} env={TOKEN}={token}{attrs}{array}{key}"),
+                behavior,
+                keyed,
+                keyed && random.percent(40),
+            )
         };
         self.world.attempts().set_behaviour(token, behavior.clone());
         self.world.history().submit(token, format!("jobs/new {text}"), keyed);
@@ -202,12 +209,25 @@ impl JobClient {
             let reference = self.world.reference();
             reference.state.jobs.iter().filter(|job| job.is_active()).map(|job| job.id.0).collect()
         };
+        let failed_dependencies: Vec<u64> = {
+            let reference = self.world.reference();
+            let jobs = &reference.whole.jobs;
+            let dependencies = jobs.iter().flat_map(|job| &job.spec.after);
+            dependencies
+                .filter(|id| jobs.state_of(**id).is_some_and(|state| state.may_be_retried()))
+                .map(|id| id.0)
+                .collect()
+        };
         let (job, verb) = {
             let mut random = self.world.random();
-            let verbs = ["cancel", "cancel", "retry", "retry", "delete", "go"];
+            let verbs = ["cancel", "cancel", "retry", "retry dependents=yes", "delete", "go"];
             let verb = random.pick(&verbs).copied().unwrap_or_default();
             // Prefer active jobs, since the others are cancelled often enough.
-            let candidates = if verb == "cancel" && random.percent(70) { &active } else { &recent };
+            let candidates = match verb {
+                "cancel" if random.percent(70) => &active,
+                "retry dependents=yes" if !failed_dependencies.is_empty() => &failed_dependencies,
+                _ => &recent,
+            };
             let Some(job) = random.pick(candidates).copied() else { return };
             (job, verb)
         };

@@ -127,9 +127,31 @@ fn is_retried(entry: &Entry, old: &Job) -> bool {
         Command::Queue { name, verb: QueueVerb::Retry } => **name == *old.spec.queue,
         _ => false,
     };
-    let has_retry = |job| has_verb(entry, job, &JobVerb::Retry);
+    let has_retry = |job| has_verb(entry, job, &JobVerb::Retry) || has_verb(entry, job, &JobVerb::RetryWithDependents);
     let (of_queue, is_array) = (entry.commands.iter().any(of_queue), old.members().next().is_some());
-    has_retry(old.id) || old.members().any(has_retry) || ((old.is_dead_letter() || is_array) && of_queue)
+    has_retry(old.id)
+        || old.members().chain(old.array_parent()).any(has_retry)
+        || ((old.is_dead_letter() || is_array) && of_queue)
+}
+
+/// Whether the entry may revive this job as a dependent: it was cancelled, and none of its dependencies stays failed.
+fn is_revived(after: &State, entry: &Entry, old: &Job) -> bool {
+    let is_request = |command: &Command| match command {
+        Command::Job { job, verb: JobVerb::RetryWithDependents, .. } => *job < old.id,
+        _ => false,
+    };
+    let has_failed = |id: &JobId| after.jobs.state_of(*id).is_some_and(JobState::may_be_retried);
+    let was_cancelled = old.state == JobState::Cancelled || old.array.is_some();
+    entry.commands.iter().any(is_request)
+        && was_cancelled
+        && !old.spec.after.is_empty()
+        && !old.spec.after.iter().any(has_failed)
+}
+
+/// The number of members of the job's array that are ready or active.
+fn slots_taken(state: &State, member: &Job) -> u32 {
+    let members = state.jobs.iter().filter(|job| job.array_parent() == member.array_parent());
+    members.filter(|job| job.state == JobState::Ready || job.is_active()).count() as u32
 }
 
 /// Whether both jobs have the same constraints and size, and so fit on the same nodes.
@@ -171,6 +193,9 @@ impl JobOracle {
             if let (Command::Queue { name, verb }, Reply::Done) = (command, reply) {
                 self.on_queue_verb(before, after, name, *verb);
             }
+            if matches!((command, reply), (Command::Job { verb, .. }, Reply::Done) if verb.is_retry()) {
+                self.on_retry(before, after);
+            }
         }
         let mut placed = Vec::new();
         for (old, new) in after.jobs.changed_since(&before.jobs) {
@@ -190,6 +215,20 @@ impl JobOracle {
             violations.extend(self.check_order(after, &job, queues));
         }
         violations
+    }
+
+    /// Records the ended jobs that a `retry` has reopened. `on_changed` checks that it was allowed to.
+    fn on_retry(&mut self, before: &State, after: &State) {
+        for (old, new) in after.jobs.changed_since(&before.jobs) {
+            if let (Some(old), Some(new)) = (old, new)
+                && old.state.is_final()
+                && old.state != new.state
+                && let Some(record) = self.records.get_mut(&old.id.0)
+            {
+                self.retried += 1;
+                record.reset_for_retry();
+            }
+        }
     }
 
     /// Applies a queue verb to the queue's jobs: purge to the ready ones, retry to the dead ones.
@@ -221,6 +260,9 @@ impl JobOracle {
                 spec.cpus = request.cpus.unwrap_or(default.cpus);
                 spec.memory_bytes = request.memory_bytes.unwrap_or(default.memory_bytes);
                 spec.timeout_ms = request.timeout_ms;
+                for member in 1..=u64::from(spec.count.unwrap_or(0)) {
+                    self.records.insert(id + member, JobRecord::new(JobSpec { count: None, ..spec.clone() }));
+                }
                 self.records.insert(*id, JobRecord::new(spec));
             }
             (Command::JobInput { job, bytes, end }, Reply::Done) => {
@@ -233,13 +275,10 @@ impl JobOracle {
                 }
             }
             (Command::Job { job, verb, .. }, Reply::Done) => {
-                if let Some(record) = self.records.get_mut(&job.0) {
+                let members = self.records.get(&job.0).and_then(|record| record.spec.count).unwrap_or(0);
+                for (_, record) in self.records.range_mut(job.0..=job.0 + u64::from(members)) {
                     record.closed |= *verb == JobVerb::Go;
                     record.cancelled |= *verb == JobVerb::Cancel;
-                    if *verb == JobVerb::Retry {
-                        self.retried += 1;
-                        record.reset_for_retry();
-                    }
                 }
             }
             (Command::JobReport { job, attempt, .. }, reply) => {
@@ -283,6 +322,7 @@ impl JobOracle {
         if let Some(old) = old.filter(|old| old.state.is_final())
             && old.state != new.state
             && !is_retried(entry, old)
+            && !is_revived(after, entry, old)
         {
             violations.push(format!("job {} went from {} to {} without a request", new.id, old.state, new.state));
         }
@@ -311,7 +351,10 @@ impl JobOracle {
         if new.state.is_final() && old.is_none_or(|old| old.state != new.state) {
             self.ended += 1;
             record.ends.push((after.seq(), now, new.state));
-            violations.extend(check_final_state(record, entry, new, now));
+            violations.extend(match new.array {
+                Some(_) => check_array_end(after, new),
+                None => check_final_state(record, entry, new, now),
+            });
         }
         if let Some(how) = new.exit.as_ref().map(|exit| exit.how).filter(|_| old.is_none_or(|old| old.exit != new.exit))
         {
@@ -324,7 +367,8 @@ impl JobOracle {
         record.removed = true;
         self.removed += 1;
         let kept = record.ends.last().map(|(_, at, _)| at + record.spec.keep_ms);
-        if !has_verb(entry, old.id, &JobVerb::Delete) && kept.is_none_or(|until| until > after.now().millis()) {
+        let is_deleted = old.array_parent().into_iter().chain([old.id]).any(|id| has_verb(entry, id, &JobVerb::Delete));
+        if !is_deleted && kept.is_none_or(|until| until > after.now().millis()) {
             violations.push(format!("job {} was purged early: it must be kept until {kept:?}", old.id));
         }
         if !old.state.is_final() {
@@ -353,6 +397,9 @@ impl JobOracle {
         record.tries += 1;
         let mut violation =
             |message: String| violations.push(format!("job {id} was assigned to node {node}: {message}"));
+        if record.spec.extras.running_max.is_some_and(|limit| slots_taken(after, job) > limit) {
+            violation("its array is over its running-max=".to_owned());
+        }
         if !unmet.is_empty() {
             violation(format!("its dependencies {unmet:?} do not satisfy {:?}", job.spec.when));
         }
@@ -423,6 +470,9 @@ impl JobOracle {
             };
             match job.state {
                 JobState::Pending if job.spec.after.iter().any(|on| waiting.contains(on)) => {}
+                JobState::Pending if job.members().any(|member| waiting.contains(&member)) => {}
+                JobState::Pending
+                    if job.index.is_some() && record.spec.extras.running_max == Some(slots_taken(state, job)) => {}
                 // Cluster time stalls when a majority of the clocks were set back.
                 JobState::Pending if record.backoff_until_ms.max(record.spec.at_ms.unwrap_or(0)) > now => {}
                 JobState::Assigned | JobState::Running if record.spec.deadline_ms.is_some_and(|at| at > now) => {}
@@ -451,6 +501,14 @@ impl JobOracle {
         }
         None
     }
+}
+
+/// Checks that an array ends after its members, and succeeds only if they did.
+fn check_array_end(state: &State, array: &Job) -> Option<String> {
+    let mut members = array.members().filter_map(|id| state.jobs.state_of(id));
+    let wrong =
+        members.find(|member| !member.is_final() || (array.state == JobState::Succeeded && *member != array.state))?;
+    Some(format!("array {} is {} with a member that is {wrong}", array.id, array.state))
 }
 
 /// Checks that the job had a reason to end in this state.

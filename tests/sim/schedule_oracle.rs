@@ -124,7 +124,7 @@ impl ScheduleOracle {
                     );
                 }
                 // Runs that were due while the schedule was cancelled are not made up.
-                (Command::Job { job, verb: JobVerb::Retry, .. }, Reply::Done) => {
+                (Command::Job { job, verb: JobVerb::Retry | JobVerb::RetryWithDependents, .. }, Reply::Done) => {
                     self.all.get_mut(job).into_iter().for_each(|record| record.done_ms = after.now().millis());
                 }
                 (Command::JobRuns { job, done_ms, .. }, Reply::Done) => {

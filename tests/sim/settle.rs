@@ -107,6 +107,8 @@ fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
         let job = name.split('-').next().and_then(|id| state.jobs.get(JobId(id.parse().ok()?)));
         let local = job.filter(|job| job.node == Some(id_of(index)));
         let is_kept = local.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
+        let is_saved = |attempt| job.is_some_and(|job| *name == format!("{}-{attempt}-output", job.id));
+        let is_kept = is_kept || job.is_some_and(|job| (1..job.attempt).any(is_saved));
         (!is_kept).then(|| format!("node {} has a leftover attempt directory {name}: {local:?}", index + 1))
     })
 }

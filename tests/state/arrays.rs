@@ -2,8 +2,9 @@
 
 use super::cluster::{Cluster, node_verb, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
+use blixard::engine::state::rules::RULES_CALLS;
 use blixard::engine::state::{
-    Command, ExitKind, InputMode, JobId, JobSpec, JobState, JobVerb, NodeVerb, Principal, Reply,
+    Command, ExitKind, InputMode, InputStep, JobId, JobSpec, JobState, JobVerb, NodeVerb, Principal, Reply,
 };
 use blixard::text::Code;
 use proptest::prelude::*;
@@ -14,6 +15,12 @@ fn new_job(spec: JobSpec) -> Command {
 
 fn array_of(count: u32) -> JobSpec {
     JobSpec { count: Some(count), ..job_spec() }
+}
+
+pub fn limited(count: u32, running_max: u32) -> JobSpec {
+    let mut spec = array_of(count);
+    spec.extras.running_max = Some(running_max);
+    spec
 }
 
 #[test]
@@ -97,10 +104,7 @@ fn arrays_are_bounded_and_created_atomically() {
     for count in [0, 1_001] {
         assert_eq!(cluster.submit_err(user("ann"), new_job(array_of(count))).0, Code::Invalid);
     }
-    assert_eq!(
-        cluster.submit_err(user("ann"), new_job(JobSpec { input: InputMode::Open, ..array_of(2) })).0,
-        Code::Invalid
-    );
+    assert_eq!(cluster.submit_err(user("ann"), new_job(JobSpec { count: None, ..limited(2, 1) })).0, Code::Invalid);
     cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
     let Reply::Created(first) = cluster.submit_ok(user("ann"), new_job(array_of(1_000))) else { panic!() };
     let after = (first + 1..first + 18).map(JobId).collect();
@@ -139,12 +143,71 @@ fn removed_members_keep_their_outcome() {
     assert_eq!(cluster.expect_job(array).error.as_deref(), Some("1 of its 3 jobs did not succeed"));
 }
 
+#[test]
+fn a_member_gives_up_its_slot_during_a_backoff() {
+    use JobState::{Assigned, Pending, Succeeded};
+    let mut cluster = cluster();
+    let array = cluster.create_job(JobSpec { retries: 1, ..limited(3, 1) });
+    let states = |cluster: &Cluster| [1, 2, 3].map(|index| cluster.job_state(array + index));
+    cluster.job_report(array + 1, ended(ExitKind::Code(1))).unwrap();
+    cluster.advance(10_000);
+    assert_eq!(states(&cluster), [Pending, Assigned, Pending]);
+    cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(states(&cluster), [Assigned, Succeeded, Pending]);
+}
+
+#[test]
+fn the_parent_holds_the_input_until_every_member_has_succeeded() {
+    let mut cluster = cluster();
+    let array = cluster.create_job(JobSpec { input: InputMode::Open, ..array_of(2) });
+    let input = |job| Command::JobInput { job: JobId(job), bytes: b"data".to_vec(), end: true };
+    assert!(cluster.submit_err(user("ann"), input(array + 1)).1.contains(&format!("write to jobs/{array}/in")));
+    cluster.submit_ok(user("ann"), input(array));
+    cluster.job_report(array + 1, ended(ExitKind::Code(0))).unwrap();
+    for retried in [array, array + 2] {
+        cluster.job_report(array + 2, ended(ExitKind::Code(1))).unwrap();
+        cluster.submit_ok(user("ann"), job_verb(retried, JobVerb::Retry));
+        assert_eq!([0, 1, 2].map(|index| cluster.state.jobs.input_bytes(JobId(array + index))), [4, 0, 0]);
+    }
+    cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(cluster.state.jobs.input(JobId(array)), None);
+}
+
+#[test]
+fn a_failed_upload_fails_every_member() {
+    let mut cluster = cluster();
+    let array = cluster.create_job(JobSpec { input: InputMode::Files, ..limited(2, 1) });
+    let step = InputStep::Fail { message: "no space".to_owned() };
+    cluster.submit_ok(user("ann"), Command::JobInputStore { job: JobId(array), step });
+    cluster.job_report(array + 1, ended(ExitKind::Ended)).unwrap();
+    for job in array..=array + 2 {
+        assert_eq!(cluster.job_state(job), JobState::Failed);
+        assert!(cluster.submit_err(user("ann"), job_verb(job, JobVerb::Retry)).1.contains("its input"));
+    }
+}
+
+#[test]
+fn older_rules_refuse_sweeps() {
+    let mut cluster = Cluster::under_rules(RULES_CALLS);
+    for (command, code) in [
+        (new_job(JobSpec { input: InputMode::Open, ..array_of(2) }), Code::Invalid),
+        (new_job(limited(2, 1)), Code::Again),
+        (job_verb(1, JobVerb::RetryWithDependents), Code::Again),
+    ] {
+        let (refused, message) = cluster.submit_err(user("ann"), command);
+        assert!(refused == code && message.contains("rules 27"), "{message}");
+    }
+}
+
 proptest! {
     /// For any order of exits, cancellations and retries, the array succeeds exactly if all members finally succeed.
     #[test]
-    fn array_state_follows_its_members(steps in proptest::collection::vec((1_u64..5, 0_u8..4), 0..40)) {
+    fn array_state_follows_its_members(
+        steps in proptest::collection::vec((1_u64..5, 0_u8..4), 0..40),
+        limit in 0_u32..4,
+    ) {
         let mut cluster = cluster();
-        let array = cluster.create_job(array_of(4));
+        let array = cluster.create_job(if limit == 0 { array_of(4) } else { limited(4, limit) });
         for (index, action) in steps {
             // Steps that are illegal in the current state are rejected.
             let _ = match action {
@@ -153,6 +216,11 @@ proptest! {
                 2 => cluster.submit(user("ann"), job_verb(array + index, JobVerb::Cancel)),
                 _ => cluster.submit(user("ann"), job_verb(array + index, JobVerb::Retry)),
             };
+            // No slot stays free while a member waits.
+            let members = || (1..5).map(|index| cluster.expect_job(array + index));
+            let unfinished = members().filter(|job| !job.state.is_final()).count();
+            let slots = if limit == 0 { 4 } else { limit as usize };
+            prop_assert_eq!(members().filter(|job| job.is_active()).count(), unfinished.min(slots));
         }
         let states: Vec<JobState> = (1..5).map(|index| cluster.job_state(array + index)).collect();
         let expected = if states.iter().any(|state| !state.is_final()) {

@@ -64,7 +64,7 @@ impl Twins {
 
     fn submit(&mut self, by: Principal, command: Command) -> Result<Reply, (Code, String)> {
         let recall = match command {
-            Command::Job { job, verb: JobVerb::Retry, .. } => recall(&self.evicting, job),
+            Command::Job { job, verb, .. } if verb.is_retry() => recall(&self.evicting, job),
             _ => None,
         };
         self.submit_each(by, vec![command.clone()], recall.into_iter().chain([command]).collect())
@@ -212,6 +212,7 @@ fn specs() -> impl Strategy<Value = Box<JobSpec>> {
         3 => Just(job_spec()),
         2 => Just(JobSpec { input: InputMode::Open, ..job_spec() }),
         3 => (1_u32..4).prop_map(|count| JobSpec { count: Some(count), ..job_spec() }),
+        2 => Just(JobSpec { input: InputMode::Open, ..crate::arrays::limited(3, 2) }),
         1 => Just(JobSpec { schedule: every_minute(), ..job_spec() }),
     ];
     let (keep_ms, when) = (select(vec![0, 60_000, 100_000, 86_400_000]), select(DependencyCondition::ALL));
@@ -225,7 +226,8 @@ fn specs() -> impl Strategy<Value = Box<JobSpec>> {
 fn steps() -> impl Strategy<Value = Step> {
     let users = || select(vec!["ann", "ann", "root", "bob"]);
     let keys = || prop::option::weighted(0.1, 0_u8..2);
-    let verbs = select(vec![JobVerb::Go, JobVerb::Cancel, JobVerb::Retry, JobVerb::Retry, JobVerb::Delete]);
+    let verbs =
+        select(vec![JobVerb::Go, JobVerb::Cancel, JobVerb::Retry, JobVerb::RetryWithDependents, JobVerb::Delete]);
     let exits = [ExitKind::Code(0), ExitKind::Code(0), ExitKind::Code(1), ExitKind::TimedOut].map(ended);
     let reports = select([exits.to_vec(), vec![started(), JobReport::Lost { message: "lost".to_owned() }]].concat());
     let queue_verbs = select(vec![QueueVerb::Retry, QueueVerb::Purge, QueueVerb::Delete]);
@@ -290,17 +292,16 @@ fn only_jobs_that_apply_may_need_stay_resident() {
 fn the_largest_array_is_recalled_in_one_entry() {
     let mut twins = Twins::new();
     twins.submit(user("root"), node_verb(1, NodeVerb::Cordon)).unwrap();
-    let failed = twins.create(job_spec());
-    twins.submit(user("ann"), job_verb(failed, JobVerb::Cancel)).unwrap();
+    let array = twins.create(JobSpec { count: Some(1_000), at_ms: Some(u64::MAX / 2), ..job_spec() });
     // Every member gets a long error message.
-    let array = twins.create(JobSpec { count: Some(1_000), after: [JobId(failed)].into(), ..job_spec() });
+    twins.restore();
     (0..5).for_each(|_| twins.advance(1));
-    assert_eq!(twins.evicting.state.jobs.evicted_count(), 1_001);
-    let (code, message) = twins.evicting.clone().submit_err(user("ann"), job_verb(array, JobVerb::Retry));
-    assert_eq!(code, Code::Again, "{message}");
-    for job in [failed, array] {
-        assert_eq!(twins.submit(user("ann"), job_verb(job, JobVerb::Retry)), Ok(Reply::Done));
-    }
+    assert_eq!(twins.evicting.state.jobs.evicted_count(), 1_000);
+    let mut without_recall = twins.evicting.clone();
+    let mut entry = without_recall.entry(user("ann"), vec![job_verb(array, JobVerb::Retry)]);
+    entry.id.node = twins.node;
+    assert_eq!(without_recall.apply(entry).unwrap_err().code, Code::Again);
+    assert_eq!(twins.submit(user("ann"), job_verb(array, JobVerb::Retry)), Ok(Reply::Done));
     assert_eq!(twins.evicting.state.jobs.count_in(JobState::Pending), 1_001);
 }
 

@@ -243,7 +243,7 @@ fn job_table_is_complete() {
     JobState::ALL.iter().copied().for_each(states);
     assert_eq!(rows(&sections["verbs"]).len(), JobState::ALL.len() + 2);
     let verbs = |verb: JobVerb| match verb {
-        JobVerb::Go | JobVerb::Cancel | JobVerb::Retry | JobVerb::Delete => {}
+        JobVerb::Go | JobVerb::Cancel | JobVerb::Retry | JobVerb::RetryWithDependents | JobVerb::Delete => {}
     };
     verbs(JobVerb::Go);
     let reports = |report: &JobReport| match report {

@@ -43,6 +43,7 @@ mod replay;
 mod reschedule;
 mod reservation;
 mod restore;
+mod retry_dependents;
 mod routing;
 mod rules;
 mod schedules;

@@ -18,6 +18,8 @@ pub struct Job {
     /// It is being stopped.
     pub ending: bool,
     pub error: Option<String>,
+    /// The interval or the cron expression of its schedule.
+    pub every: Option<String>,
     pub exit: Option<JobExit>,
     pub failures: u32,
     pub id: u64,

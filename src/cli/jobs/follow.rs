@@ -2,13 +2,15 @@
 
 use super::received::Received;
 use super::{CHUNKS_PRINTED, EXIT_NEVER_RAN, array_members, has_ended, is_final, read_job, read_state};
+use crate::job_link::{Link, is_disconnect};
 use crate::vms::logs::last_lines;
 use blixard_client::view::{Job, JobState, Node, NodeState};
 use blixard_client::{Cluster, Error};
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, stdout_closed};
 use blixard_command::progress::{Spinner, record_output, with_spinner};
-use blixard_ninep::client::{ClientError, ClientFile};
+use blixard_fs_tree::StreamRequest;
+use blixard_ninep::client::{ClientError, ClientFile, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, one_line};
 use futures::future::try_join;
@@ -25,16 +27,14 @@ const EXIT_TIMED_OUT: u8 = 124;
 pub(super) const EXIT_CANCELLED: u8 = 128 + 2;
 
 /// Follows a job, or each member of an array in turn. Returns the first non-zero exit status.
-pub(super) async fn follow_all(client: &Cluster, job: &str) -> Result<u8, Failure> {
-    let (mut code, members) = (0, array_members(client, job).await?);
+pub(super) async fn follow_all(link: &Link, job: &str) -> Result<u8, Failure> {
+    let (mut code, members) = (0, link.resuming(async |client| array_members(client, job).await).await?);
     for member in &members {
-        let ended = match follow(client, member, None).await {
+        let ended = match follow(link, member, Start::First).await {
             // The member's keep= expired before we reached it. Use the array's state in place of its own.
-            Err(Failure::At { error: ClientError::Refused { errno }, .. })
-                if errno == Code::NotFound.errno() && members.len() > 1 =>
-            {
+            Err(failure) if failure.is_refused_with(Code::NotFound) && members.len() > 1 => {
                 let _ignored = writeln!(io::stderr(), "blixard: job {member}: its output has expired");
-                let state = read_state(client, job).await?;
+                let state = link.resuming(async |client| read_state(client, job).await).await?;
                 if is_final(&state) && state != JobState::Succeeded { 1 } else { 0 }
             }
             Ok(Outcome { status: 0, is_complete: false }) => EXIT_NEVER_RAN,
@@ -53,10 +53,19 @@ pub(super) struct Outcome {
     pub(super) is_complete: bool,
 }
 
-/// The output of the last attempt that was printed.
+/// The attempt with which the output begins.
+#[derive(Clone, Copy)]
+pub(super) enum Start {
+    First,
+    Latest { tail: Option<usize> },
+}
+
+/// The attempt that is being printed, or was printed last. It outlasts a connection.
 #[derive(Default)]
 struct Printed {
     attempt: u64,
+    /// True until the end of its output has been printed.
+    is_unfinished: bool,
     /// `--tail`, until it has been applied.
     tail: Option<usize>,
     out: Received,
@@ -65,10 +74,12 @@ struct Printed {
 
 impl Printed {
     /// Counts all but the last lines of the output so far as printed.
-    async fn skip_to_tail(&self, client: &Cluster, job: &str, lines: Option<usize>) -> Result<(), Failure> {
-        let Some(lines) = lines else { return Ok(()) };
-        for (name, shown) in [("out", &self.out), ("err", &self.err)] {
-            let path = format!("jobs/{job}/{name}");
+    async fn skip_to_tail(&mut self, client: &Cluster, directory: &str) -> Result<(), Failure> {
+        let Some(lines) = self.tail else { return Ok(()) };
+        for (name, shown) in [("out", &mut self.out), ("err", &mut self.err)] {
+            // An earlier call may have lost its connection.
+            *shown = Received::default();
+            let path = format!("{directory}/{name}");
             let file = client.ninep().open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
             let mut kept = Vec::new();
             loop {
@@ -81,7 +92,16 @@ impl Printed {
                 shown.record(kept.drain(..skipped).as_slice());
             }
         }
+        self.tail = None;
         Ok(())
+    }
+
+    /// Prints a message on a line of its own, between the job's output.
+    fn announce(&self, job: &str, message: &str) {
+        let newline = if self.err.ends_mid_line() { "\n" } else { "" };
+        let line = format!("{newline}blixard: job {job}: {message}\n");
+        record_output(line.as_bytes());
+        let _ignored = io::stderr().write_all(line.as_bytes());
     }
 
     /// Compares the output with the sizes in the job's `result`. Warns and returns false if part of it is missing.
@@ -103,18 +123,18 @@ impl Printed {
     }
 }
 
-/// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
-/// the last one has output.
-pub(super) async fn follow(client: &Cluster, job: &str, tail: Option<usize>) -> Result<Outcome, Failure> {
+/// Prints each attempt's output until the job ends.
+pub(super) async fn follow(link: &Link, job: &str, start: Start) -> Result<Outcome, Failure> {
+    let mut printed = Printed::default();
+    link.resuming(async |client| follow_events(client, job, start, &mut printed).await).await
+}
+
+async fn follow_events(client: &Cluster, job: &str, start: Start, printed: &mut Printed) -> Result<Outcome, Failure> {
     let path = format!("jobs/{job}/events");
     let mut events = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let (mut lines, mut offset) = (String::new(), 0);
     // The `running` event may be too old to be replayed.
-    let is_running = read_state(client, job).await? == JobState::Running;
-    let mut printed = Printed { tail, ..Printed::default() };
-    if is_running {
-        print_new_attempt(client, job, &mut printed).await?;
-    }
+    print_new_attempts(client, job, start, printed).await?;
     let (mut label, mut last_reason) = (format!("job {job}"), String::new());
     loop {
         // Output is not awaited here, so the spinner is never drawn between its lines.
@@ -126,18 +146,18 @@ pub(super) async fn follow(client: &Cluster, job: &str, tail: Option<usize>) -> 
             let field = line.splitn(4, ' ').nth(3).unwrap_or_default();
             label = format!("job {job}: {field}");
             match field.split(' ').next().unwrap_or_default() {
-                "running" => print_new_attempt(client, job, &mut printed).await?,
+                "running" => print_new_attempts(client, job, start, printed).await?,
                 // The job may have been retried since this event.
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" if !has_ended(client, job).await? => {}
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" | "removed" => {
-                    return finish(client, job, printed).await;
+                    return finish(client, job, start, printed).await;
                 }
                 _ => {}
             }
         }
         if part.is_empty() {
             if has_ended(client, job).await? {
-                return finish(client, job, printed).await;
+                return finish(client, job, start, printed).await;
             }
             // We fell too far behind and the event stream was closed. Reopen it.
             events = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
@@ -181,25 +201,36 @@ fn describe_wait(job: &str, why: &str) -> String {
     }
 }
 
-/// Prints the current attempt's output unless it was printed already.
-async fn print_new_attempt(client: &Cluster, job: &str, printed: &mut Printed) -> Result<(), Failure> {
-    let status = read_job(client, job).await?;
-    let attempt = status.attempt;
-    // A lost attempt has no output; reading now would return the next attempt's.
-    let is_queued = matches!(status.state, JobState::Pending | JobState::Ready);
-    if attempt <= printed.attempt || (is_queued && status.exit.is_none()) {
-        return Ok(());
+/// Prints what has not been printed yet of the attempts that have started.
+async fn print_new_attempts(client: &Cluster, job: &str, start: Start, printed: &mut Printed) -> Result<(), Failure> {
+    if printed.is_unfinished {
+        print_attempt(client, job, printed).await?;
     }
-    let tail = printed.tail;
-    *printed = Printed { attempt, ..Printed::default() };
-    printed.skip_to_tail(client, job, tail).await?;
-    stream_output(client, job, printed).await
+    let status = read_job(client, job).await?;
+    let latest = match status.state {
+        JobState::Assigned => return Ok(()),
+        // The last attempt was lost, and `out` would return the next one's output.
+        JobState::Pending | JobState::Ready if status.exit.is_none() => return Ok(()),
+        _ => status.attempt,
+    };
+    while printed.attempt < latest {
+        let (attempt, tail) = match start {
+            Start::Latest { tail } if printed.attempt == 0 => (latest, tail),
+            _ => (printed.attempt + 1, None),
+        };
+        if attempt > 1 {
+            printed.announce(job, &format!("attempt {attempt}"));
+        }
+        *printed = Printed { attempt, tail, is_unfinished: true, ..Printed::default() };
+        print_attempt(client, job, printed).await?;
+    }
+    Ok(())
 }
 
 /// Prints the last attempt's output if it ended before we saw it running, and reports how the job ended.
-async fn finish(client: &Cluster, job: &str, mut printed: Printed) -> Result<Outcome, Failure> {
+async fn finish(client: &Cluster, job: &str, start: Start, printed: &mut Printed) -> Result<Outcome, Failure> {
     let result = read_job(client, job).await?;
-    print_new_attempt(client, job, &mut printed).await?;
+    print_new_attempts(client, job, start, printed).await?;
     let is_complete = printed.check_complete(job, &result);
     if result.state != JobState::Succeeded {
         let error = result.error.as_deref().map(|error| format!(": {}", one_line(error))).unwrap_or_default();
@@ -217,31 +248,82 @@ async fn finish(client: &Cluster, job: &str, mut printed: Printed) -> Result<Out
     Ok(Outcome { status, is_complete })
 }
 
-/// Copies the current attempt's stdout and stderr to ours until both end. Retries while the node is unreachable, since
-/// the job may still be running there. Stops if the attempt was lost with its node.
-async fn stream_output(client: &Cluster, job: &str, printed: &Printed) -> Result<(), Failure> {
-    let line = Spinner::new(&format!("job {job}: no output yet"));
-    let copy = async |name: &str, shown: &Received| {
-        let path = format!("jobs/{job}/{name}");
-        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-        copy_to(&file, &path, name == "err", shown, Some(&line)).await
-    };
+/// Prints the rest of an attempt's output. Retries while its node is unreachable, since the job may still be running
+/// there. Stops if the attempt was lost with its node.
+async fn print_attempt(client: &Cluster, job: &str, printed: &mut Printed) -> Result<(), Failure> {
+    let mut is_available = true;
     loop {
-        let copied = tokio::select! {
-            copied = try_join(copy("out", &printed.out), copy("err", &printed.err)) => copied,
-            () = stdout_closed() => return Err(Failure::PipeClosed),
+        let failure = match copy_attempt(client, job, printed).await {
+            Ok(()) => break,
+            Err(failure) => failure,
         };
-        match copied {
-            Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::HostDown.errno() => {}
-            copied => return copied.map(drop),
+        if failure.is_refused_with(Code::NotFound) && read_job(client, job).await?.attempt > printed.attempt {
+            printed.announce(job, &format!("the output of attempt {} was not kept", printed.attempt));
+            break;
         }
-        // Sleep before the check, not after it: a file opened after the attempt is lost belongs to the next attempt.
+        if !is_node_away(&failure) {
+            return Err(failure);
+        }
+        // One more try follows the check, because the node may have returned and moved on to the next attempt.
+        if !is_available {
+            printed.announce(job, "its node is lost, along with its latest output");
+            break;
+        }
         tokio::time::sleep(RETRY_DELAY).await;
-        if !is_output_available(client, job, printed.attempt).await? {
-            let _ignored = writeln!(io::stderr(), "blixard: job {job}: its node is lost, along with its latest output");
-            return Ok(());
+        is_available = is_output_available(client, job, printed.attempt).await?;
+    }
+    printed.is_unfinished = false;
+    Ok(())
+}
+
+/// True if the node that has the output is unreachable, or is shutting down.
+fn is_node_away(failure: &Failure) -> bool {
+    failure.is_refused_with(Code::HostDown) || failure.is_refused_with(Code::Again)
+}
+
+/// The directory that has the attempt's `out` and `err`.
+async fn attempt_directory(client: &Cluster, job: &str, attempt: u64) -> Result<String, Failure> {
+    let directory = format!("jobs/{job}/attempts/{attempt}");
+    let Err(error) = client.ninep().stat(&directory, Follow::Last).await else { return Ok(directory) };
+    if error.is_refused_with(Code::NotFound) {
+        // An older node has only the job's own files. After a lost attempt, those belong to the next one.
+        let status = read_job(client, job).await?;
+        if status.attempt == attempt {
+            let is_lost = matches!(status.state, JobState::Pending | JobState::Ready) && status.exit.is_none();
+            if is_lost {
+                return Err(at(&directory)(ClientError::Refused { errno: Code::HostDown.errno() }));
+            }
+            return Ok(format!("jobs/{job}"));
         }
     }
+    Err(at(&directory)(error))
+}
+
+/// Copies the attempt's stdout and stderr to ours until both end.
+async fn copy_attempt(client: &Cluster, job: &str, printed: &mut Printed) -> Result<(), Failure> {
+    let directory = attempt_directory(client, job, printed.attempt).await?;
+    printed.skip_to_tail(client, &directory).await?;
+    let line = Spinner::new(&format!("job {job}: no output yet"));
+    if printed.out.bytes() + printed.err.bytes() > 0 {
+        line.clear();
+    }
+    let copy = async |name: &str, shown: &Received| {
+        let path = format!("{directory}/{name}");
+        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let copied = copy_to(&file, &path, name == "err", shown, Some(&line)).await;
+        match &copied {
+            // The other stream fails too, but must first finish printing what it has counted.
+            Err(Failure::At { error, .. }) if is_disconnect(error) || error.is_refused_with(Code::HostDown) => {
+                Ok(copied)
+            }
+            _ => copied.map(Ok),
+        }
+    };
+    let (out, err) = tokio::select! {
+        copied = try_join(copy("out", &printed.out), copy("err", &printed.err)) => copied?,
+        () = stdout_closed() => return Err(Failure::PipeClosed),
+    };
+    out.and(err)
 }
 
 /// True if the attempt's output may still be readable from its currently unreachable node. False if the attempt was
@@ -251,7 +333,7 @@ async fn is_output_available(client: &Cluster, job: &str, attempt: u64) -> Resul
     if status.attempt != attempt {
         return Ok(false);
     }
-    if status.state == JobState::Running {
+    if matches!(status.state, JobState::Assigned | JobState::Running) {
         return Ok(true);
     }
     let node = status.node.unwrap_or_default();
@@ -305,12 +387,41 @@ async fn copy_to(
 pub(super) async fn print_once(client: &Cluster, job: &str, tail: Option<usize>) -> Result<bool, Failure> {
     // Read first: an attempt that ends later has more output. If this fails, so does the open below.
     let result = read_job(client, job).await.unwrap_or_default();
-    let printed = Printed::default();
-    printed.skip_to_tail(client, job, tail).await?;
+    let mut printed = Printed { tail, ..Printed::default() };
+    printed.skip_to_tail(client, &format!("jobs/{job}")).await?;
     for (name, shown) in [("out", &printed.out), ("err", &printed.err)] {
         let path = format!("jobs/{job}/{name}");
         let file = client.ninep().open(&path, open::READ_ONLY | open::NONBLOCK).await.map_err(at(&path))?;
         copy_to(&file, &path, name == "err", shown, None).await?;
     }
     Ok(printed.check_complete(job, &result))
+}
+
+/// Prints an array's own `out` and `err` if they have all that its members wrote. Otherwise prints nothing and returns
+/// false: a member is unfinished, cut, expired or unreachable, or an older node leaves these files empty.
+pub(super) async fn print_array(client: &Cluster, array: u64, members: &[String]) -> Result<bool, Failure> {
+    let (mut out_bytes, mut err_bytes) = (0, 0);
+    for member in members {
+        let Ok(member) = read_job(client, member).await else { return Ok(false) };
+        let limit = member.spec.attributes().get("output").and_then(serde_json::Value::as_u64).unwrap_or(0);
+        let Some(exit) = member.exit else { return Ok(false) };
+        if !is_final(&member.state) || exit.out.max(exit.err) > limit {
+            return Ok(false);
+        }
+        out_bytes += exit.out;
+        err_bytes += exit.err;
+    }
+    let mut files = Vec::new();
+    for (name, written) in [("out", out_bytes), ("err", err_bytes)] {
+        let path = format!("jobs/{array}/{name}");
+        let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        if file.read(StreamRequest::Size.encode()).await.ok() != Some(StreamRequest::size_reply(written)) {
+            return Ok(false);
+        }
+        files.push((file, path, name == "err"));
+    }
+    for (file, path, to_stderr) in files {
+        copy_to(&file, &path, to_stderr, &Received::default(), None).await?;
+    }
+    Ok(true)
 }

@@ -1,4 +1,4 @@
-//! The job commands: `blixard run`, `jobs`, `logs` and `cancel`.
+//! The job commands: `blixard run`, `jobs`, `logs`, `wait` and `cancel`.
 
 mod follow;
 mod input;
@@ -6,8 +6,10 @@ mod mistaken;
 mod received;
 mod run_words;
 mod simulated;
+mod wait;
 
 use crate::files::write_line;
+use crate::job_link::{Link, is_disconnect};
 use blixard_client::Cluster;
 use blixard_client::view::{Job, JobState};
 use blixard_command::failure::{Failure, at};
@@ -19,13 +21,14 @@ use blixard_ninep::client::error_log::{explain, read_error_log};
 use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
-use follow::{EXIT_CANCELLED, follow, follow_all, print_once};
-use futures::{FutureExt, TryFutureExt};
+use follow::{EXIT_CANCELLED, Start, follow, follow_all, print_array, print_once};
+use futures::FutureExt;
 use input::{InputSource, archive, feed_or_cancel, skip_sent_input};
 pub(super) use input::{input_of, write_input};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
+pub(super) use wait::wait;
 
 /// How long the reader of our output may stall after the job was cancelled.
 const OUTPUT_STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -124,6 +127,7 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
     let file = client.ninep().open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
     let number = file.write_and_read(line.as_bytes()).await.map_err(at("jobs/new"))?;
     let job = String::from_utf8_lossy(&number).trim().to_owned();
+    let link = Link::new(client);
     let work = async {
         if !run.follow {
             print(&number)?;
@@ -133,33 +137,43 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
         if !has("image=") && !has("vm=") {
             mistaken::warn_of_image(client, cmd).await;
         }
-        feed_and_follow(client, &job, source, run.follow).await
+        feed_and_follow(&link, &job, source, run.follow).await
     };
     tokio::pin!(work);
     let done = tokio::select! {
         done = &mut work => done,
         () = signals.recv() => {
             // Cancel while the job's input is still open, so that it does not take partial input for complete.
-            cancel_one(client, &job).await?;
+            cancel_followed(&link, &job).await?;
             let ended = async { if run.follow { work.await } else { Ok(EXIT_CANCELLED) } };
             tokio::select! {
                 ended = ended => ended,
                 // A second signal skips the job's grace period.
                 () = signals.recv() => Ok(EXIT_CANCELLED),
-                () = output_stalled(client, &job) => Ok(EXIT_CANCELLED),
+                () = output_stalled(&link, &job) => Ok(EXIT_CANCELLED),
             }
         }
     };
     match done {
         Err(failure @ (Failure::PipeClosed | Failure::Output(_))) if run.follow => {
-            cancel_one(client, &job).await?;
+            cancel_followed(&link, &job).await?;
             Err(failure)
         }
         // The job is still running, so there is no exit status to report.
-        Err(Failure::At { error: error @ (ClientError::Closed(_) | ClientError::Lost(_)), .. }) if run.follow => {
+        Err(Failure::At { error, .. }) if run.follow && is_disconnect(&error) => {
             Err(Failure::ConnectionLost { job: job.clone(), error })
         }
         done => done.map(ExitCode::from),
+    }
+}
+
+/// Does not wait for a node to return, because the user wants this command to end.
+async fn cancel_followed(link: &Link, job: &str) -> Result<(), Failure> {
+    match cancel_one(&link.client(), job).await {
+        Err(Failure::At { error, .. }) if is_disconnect(&error) => {
+            Err(Failure::Object(format!("job {job} may still run: {error}; stop it with 'blixard cancel {job}'")))
+        }
+        cancelled => cancelled,
     }
 }
 
@@ -167,9 +181,9 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
 static CHUNKS_PRINTED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns when the cancelled job has ended and our output is no longer being read.
-async fn output_stalled(client: &Cluster, job: &str) {
+async fn output_stalled(link: &Link, job: &str) {
     // If this read fails, no more output will arrive either.
-    let _ended = client.ninep().read_first(&format!("jobs/{job}/wait")).await;
+    let _ended = link.client().ninep().read_first(&format!("jobs/{job}/wait")).await;
     let mut before = None;
     while before != Some(CHUNKS_PRINTED.load(Ordering::Relaxed)) {
         before = Some(CHUNKS_PRINTED.load(Ordering::Relaxed));
@@ -178,12 +192,8 @@ async fn output_stalled(client: &Cluster, job: &str) {
 }
 
 /// Sends the job its input, and follows it if requested.
-async fn feed_and_follow(
-    client: &Cluster,
-    job: &str,
-    source: Option<InputSource>,
-    follows: bool,
-) -> Result<u8, Failure> {
+async fn feed_and_follow(link: &Link, job: &str, source: Option<InputSource>, follows: bool) -> Result<u8, Failure> {
+    let client = &link.client();
     let source = match source {
         Some(mut source) => skip_sent_input(client, job, &mut source).await?.then_some(source),
         None => None,
@@ -197,12 +207,7 @@ async fn feed_and_follow(
     if !follows {
         return fed.await.map(|()| 0);
     }
-    let ended = follow_all(client, job).map_err(|failure| match failure {
-        Failure::At { error: error @ ClientError::TimedOut(_), .. } => {
-            Failure::ConnectionLost { job: job.to_owned(), error }
-        }
-        failure => failure,
-    });
+    let ended = follow_all(link, job);
     tokio::pin!(ended);
     tokio::select! {
         // The job may end without reading all of its input.
@@ -245,14 +250,19 @@ pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<E
     }
     let mut code = ExitCode::SUCCESS;
     let members = array_members(client, &number.to_string()).await;
-    for job in mistaken::mention_vm(client, number, members).await? {
-        let before = read_error_log(client.ninep()).await;
+    let members = mistaken::mention_vm(client, number, members).await?;
+    if members.len() > 1 && !logs.follow && logs.tail.is_none() && print_array(client, number, &members).await? {
+        return Ok(code);
+    }
+    let link = Link::new(client);
+    for job in members {
+        let before = read_error_log(link.client().ninep()).await;
         let printed = match logs.follow {
-            true => follow(client, &job, logs.tail).await.map(|outcome| outcome.is_complete),
+            true => follow(&link, &job, Start::Latest { tail: logs.tail }).await.map(|outcome| outcome.is_complete),
             false => print_once(client, &job, logs.tail).await,
         };
         let is_incomplete = matches!(printed, Ok(false));
-        if !report_refusal(client, printed.map(drop), before).await? || is_incomplete {
+        if !report_refusal(&link.client(), printed.map(drop), before).await? || is_incomplete {
             code = ExitCode::FAILURE;
         }
     }
@@ -261,7 +271,8 @@ pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<E
 
 /// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.
 async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
-    let Err(Failure::At { path, error: error @ ClientError::Refused { .. } }) = done else {
+    let Err(Failure::At { path, error: error @ (ClientError::Refused { .. } | ClientError::Explained { .. }) }) = done
+    else {
         return done.map(|()| true);
     };
     let error = explain(client.ninep(), error, before).await;

@@ -17,6 +17,10 @@ impl Received {
         self.bytes.get()
     }
 
+    pub(super) fn ends_mid_line(&self) -> bool {
+        self.tail.borrow().last().is_some_and(|byte| *byte != b'\n')
+    }
+
     pub(super) fn record(&self, chunk: &[u8]) {
         self.bytes.set(self.bytes() + chunk.len() as u64);
         let mut tail = self.tail.borrow_mut();

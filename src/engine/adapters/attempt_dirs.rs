@@ -5,6 +5,7 @@
 //! then tracked in memory. Invariant: every attempt directory on disk is in the index. An entry is added before its
 //! directory is created, and removed after it is deleted.
 
+use crate::saved_output::SAVED_OUTPUT;
 use arcstr::ArcStr;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
@@ -20,6 +21,11 @@ pub(super) struct AttemptDir {
 }
 
 impl AttemptDir {
+    /// True if the directory has only the output of an earlier attempt, and belongs to no adapter.
+    pub(super) fn is_saved_output(&self) -> bool {
+        self.adapter == SAVED_OUTPUT
+    }
+
     fn name(&self) -> String {
         format!("{}-{}-{}", self.job, self.attempt, self.adapter)
     }

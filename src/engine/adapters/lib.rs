@@ -11,6 +11,7 @@ mod attempt_dirs;
 pub mod breaker;
 pub mod process;
 pub mod registry;
+mod saved_output;
 pub mod secrets;
 pub mod simulated;
 pub mod vm;

@@ -7,12 +7,16 @@
 
 use super::attempt_dirs::{AttemptDir, AttemptDirs};
 use super::breaker::Breaker;
+use super::process::daemon::leftover::remove_tree_blocking;
+use super::process::daemon::output::ShimOutputReader;
+use super::saved_output::{self, SAVED_OUTPUT};
 use super::{Adapter, AdapterError, Attempt, AttemptOutcome, AttemptSpec, JobOutput, OutputStream};
 use arcstr::ArcStr;
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashSet};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -99,15 +103,27 @@ impl AdapterRegistry {
 
     /// A job's attempts on this host, in order.
     pub fn attempts(&self, job: u64) -> Vec<u64> {
-        let mut attempts: Vec<u64> =
-            self.attempt_dirs.of_job(job).iter().map(|attempt_dir| attempt_dir.attempt).collect();
+        let mut attempts: Vec<u64> = self.run_dirs(job).map(|attempt_dir| attempt_dir.attempt).collect();
         attempts.dedup();
         attempts
     }
 
+    /// True if this host has an attempt of the job, or the saved output of one.
+    pub fn has_files_of(&self, job: u64) -> bool {
+        !self.attempt_dirs.of_job(job).is_empty()
+    }
+
+    fn run_dirs(&self, job: u64) -> impl Iterator<Item = AttemptDir> + use<> {
+        self.attempt_dirs.of_job(job).into_iter().filter(|attempt_dir| !attempt_dir.is_saved_output())
+    }
+
+    fn saved_dirs(&self, job: u64) -> impl Iterator<Item = AttemptDir> + use<> {
+        self.attempt_dirs.of_job(job).into_iter().filter(AttemptDir::is_saved_output)
+    }
+
     /// Normally at most one. A host crash can bring back the directory of an adapter that failed to start the attempt.
     fn dirs_of(&self, job: u64, attempt: u64) -> impl Iterator<Item = AttemptDir> + use<> {
-        self.attempt_dirs.of_job(job).into_iter().filter(move |attempt_dir| attempt_dir.attempt == attempt)
+        self.run_dirs(job).filter(move |attempt_dir| attempt_dir.attempt == attempt)
     }
 
     /// Runs the adapters' background work and the retry probes until `stop`, and cleans that work up before returning.
@@ -286,6 +302,37 @@ impl AdapterRegistry {
         Ok(())
     }
 
+    /// Makes an attempt's output outlast [`AdapterRegistry::remove`].
+    pub async fn save_output(&self, job: u64, attempt: u64) -> Result<(), AdapterError> {
+        let Some(attempt_dir) = self.dirs_of(job, attempt).next() else { return Ok(()) };
+        let adapter = &*self.find(&attempt_dir.adapter)?.adapter;
+        let saved = AttemptDir { job, attempt, adapter: SAVED_OUTPUT.into() };
+        let dir = self.attempt_dirs.dir(&saved);
+        if let Err(error) = saved_output::save(adapter, &self.attempt_dirs.dir(&attempt_dir), &dir).await {
+            // A missing file would read as empty output.
+            self.remove_saved_dir(&saved)?;
+            return Err(dir_error(&dir, error));
+        }
+        // Readers prefer this directory, so it enters the index only when it is complete.
+        self.attempt_dirs.insert(saved);
+        Ok(())
+    }
+
+    /// Removes the saved output of the job's attempts, except of those in `kept`.
+    pub fn remove_saved_output(&self, job: u64, kept: &Range<u64>) -> Result<(), AdapterError> {
+        for saved in self.saved_dirs(job).filter(|saved| !kept.contains(&saved.attempt)) {
+            self.remove_saved_dir(&saved)?;
+        }
+        Ok(())
+    }
+
+    fn remove_saved_dir(&self, saved: &AttemptDir) -> Result<(), AdapterError> {
+        let dir = self.attempt_dirs.dir(saved);
+        remove_tree_blocking(&dir).map_err(|error| dir_error(&dir, error))?;
+        self.attempt_dirs.remove(saved);
+        Ok(())
+    }
+
     /// The run directory of an attempt; `None` if the attempt is not on this host.
     pub fn run_dir(&self, job: u64, attempt: u64) -> Option<PathBuf> {
         self.dirs_of(job, attempt).next().map(|attempt_dir| self.attempt_dirs.dir(&attempt_dir))
@@ -299,6 +346,9 @@ impl AdapterRegistry {
         attempt: u64,
         stream: OutputStream,
     ) -> Result<Option<Box<dyn JobOutput>>, AdapterError> {
+        if let Some(saved) = self.saved_dirs(job).find(|saved| saved.attempt == attempt) {
+            return Ok(Some(Box::new(ShimOutputReader::of_complete(&self.attempt_dirs.dir(&saved), stream))));
+        }
         let Some(attempt_dir) = self.dirs_of(job, attempt).next() else { return Ok(None) };
         self.find(&attempt_dir.adapter)?.adapter.output(&self.attempt_dirs.dir(&attempt_dir), stream).await.map(Some)
     }

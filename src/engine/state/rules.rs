@@ -31,6 +31,8 @@ pub const RULES_VOLUME_LIFECYCLE: u8 = 25;
 /// Calls, `stop wake=yes`, `delete force=yes`, changes for the next boot of a sleeping VM, `file=`, updates of images,
 /// trial restores, and reports of guests' file systems.
 pub const RULES_CALLS: u8 = 26;
+/// Arrays with input or `running-max=`, `retry dependents=yes`, and the output of a job's earlier attempts.
+pub const RULES_SWEEPS: u8 = 27;
 
 /// True if one of the events is a raise of the rules.
 pub fn has_rules_raise(events: &[Event]) -> bool {

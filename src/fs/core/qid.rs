@@ -93,7 +93,7 @@ impl QidParts {
     }
 
     /// The path of a member of this subdirectory; `None` if the numbers do not fit.
-    pub(super) fn member_path(self, member: u64) -> Option<QidPath> {
+    pub(crate) fn member_path(self, member: u64) -> Option<QidPath> {
         let fits = self.object <= PARENT_MAX && (1..=MEMBER_MAX).contains(&member);
         fits.then(|| QidParts { member, ..self }.pack())
     }

@@ -74,7 +74,7 @@ pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Opt
     };
     match Sizing::of_stream(file.name).filter(|_| lacks_size)? {
         // The `out` and `err` of an exec session are pipes.
-        Sizing::Growing if parts.member != 0 => None,
+        Sizing::Growing if parts.kind == kind::VMS && parts.member != 0 => None,
         Sizing::Short | Sizing::Sample if !is_available(&state, file, parts) => None,
         sizing => Some(sizing),
     }

@@ -116,7 +116,7 @@ pub(super) fn open_image(
     Ok(Arc::new(SeekableHandle(forwarded)))
 }
 
-/// Opens a job's file on the node of its last attempt.
+/// Opens a job's file on the node of an attempt.
 pub(super) fn open_job_file(
     request: &RequestContext<'_>,
     node: NodeId,

@@ -1,5 +1,7 @@
 //! `jobs/ID/get`: a tar archive of the working directory that a job left, served by the node where it ran.
 
+use super::array_files::ArrayArchive;
+use super::output::shutting_down;
 use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::table::RequestContext;
 use crate::forward;
@@ -17,6 +19,7 @@ enum ArchiveSource {
     Empty,
     Local(ChunkReader),
     Remote(Arc<dyn Handle>),
+    Array(Box<ArrayArchive>),
 }
 
 struct JobArchiveHandle {
@@ -45,10 +48,11 @@ async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<Archiv
         if mode.nonblock {
             return Ok(None);
         }
-        changes.changed().await.map_err(|_closed| Refusal::again("interrupted: the node is shutting down"))?;
+        changes.changed().await.map_err(|_closed| shutting_down())?;
     };
     let request = open.request(&state);
     Ok(Some(match job.node {
+        None if job.member_count > 0 => ArchiveSource::Array(Box::new(ArrayArchive::new(open.clone(), job, mode, get))),
         None => ArchiveSource::Empty,
         Some(node) if node == request.server.node() => {
             request.server.host().job_files(id, job.attempt)?.map_or(ArchiveSource::Empty, ArchiveSource::Local)
@@ -60,6 +64,7 @@ async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<Archiv
 async fn read(source: &mut ArchiveSource, count: usize) -> Result<Bytes, Refusal> {
     match source {
         ArchiveSource::Empty => Ok(Bytes::new()),
+        ArchiveSource::Array(archive) => archive.read(count).await,
         ArchiveSource::Local(reader) => reader.read(count).await.map_err(Refusal::again),
         ArchiveSource::Remote(handle) => match handle.read(0, count) {
             Completion::Now(read) => read,

@@ -61,9 +61,10 @@ impl InputFile {
             *cursor = ReadCursor { offset, loaded: Bytes::new() };
         }
         if cursor.loaded.is_empty() {
+            let holder = server.state().jobs.get(self.job()).map_or(self.job(), |job| job.input_holder());
             cursor.loaded = match peer_store {
                 Some(store) => store.read_for_peer(self.job(), offset).await?,
-                None => match read_input(server.engine(), server.input_store(), self.job(), cursor.offset).await? {
+                None => match read_input(server.engine(), server.input_store(), holder, cursor.offset).await? {
                     InputRead::Data(bytes) => bytes,
                     InputRead::Pending | InputRead::End | InputRead::Absent => Bytes::new(),
                 },
@@ -136,8 +137,10 @@ impl Sink for InputSink {
         let open = &self.file.open;
         let job = self.file.job();
         let state = open.server.state();
-        let takes_input =
-            state.jobs.get(job).is_some_and(|job| job.spec.input != InputMode::None && !job.state.is_final());
+        let takes_input = state
+            .jobs
+            .get(job)
+            .is_some_and(|job| job.spec.input != InputMode::None && job.index.is_none() && !job.state.is_final());
         if self.writable && takes_input && matches!(end, End::Closed { was_resumed: false }) {
             open.server.submit_on_close(open.principal(), Command::JobInput { job, bytes: Vec::new(), end: true });
         }

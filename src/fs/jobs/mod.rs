@@ -1,16 +1,23 @@
 //! `/jobs`: commands that run to completion.
 
 pub(super) mod adapters;
+mod array_files;
+mod array_output;
+mod attempt_output;
+mod attempts;
 mod attrs;
 mod evicted;
 pub(super) mod explain;
 mod files;
+pub(super) mod followers;
 mod input;
+mod output;
 pub(super) mod queues;
 mod render;
 mod route_text;
 mod routes;
 mod streams;
+mod tar_prefix;
 
 pub(super) use routes::USAGE as CTL_USAGE;
 
@@ -24,7 +31,7 @@ use crate::denied;
 use blixard_engine_adapters::OutputStream;
 use blixard_engine_state::{Command, Conditions, JobId, JobSummary, JobVerb, ObjectKind, Permission};
 use blixard_engine_state::{JobSpec, JobState};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, yes_no};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -126,7 +133,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "events",
-        content: FileContent::Stream(events::open_job, Some(Permission::Read)),
+        content: FileContent::Stream(followers::open_events, Some(Permission::Read)),
         readers: Readers::ANYONE.whole_for(Readers::OWNER),
         help: "its past events, then live ones",
     },
@@ -149,14 +156,14 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "out",
         content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
         readers: Readers::OWNER,
-        help: "its stdout, from the start until the job ends",
+        help: "its latest attempt's stdout, or its members'; ESTALE if a retry follows",
     },
     FileDef {
         number: 10,
         name: "err",
         content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
         readers: Readers::OWNER,
-        help: "its stderr, from the start until the job ends",
+        help: "like out, for stderr",
     },
     FileDef {
         number: 11,
@@ -177,7 +184,7 @@ static OBJECT_FILES: &[FileDef] = &[
         name: "get",
         content: FileContent::Stream(files::get, None),
         readers: Readers::OWNER,
-        help: "a tar archive of its working directory, once it has ended",
+        help: "a tar archive of its working directory, or its members', once it has ended",
     },
     FileDef {
         number: 14,
@@ -199,7 +206,7 @@ pub(super) static KIND: KindTable = KindTable {
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
-    subdirectories: &[],
+    subdirectories: &[&attempts::DIRECTORY],
     numbered: true,
     find: |_, _| None,
     object: |state, id| {
@@ -233,9 +240,9 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "retry",
-        attributes: CONDITIONS,
-        help: "run it again after it has ended unsuccessfully",
-        action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Retry)),
+        attributes: &["dependents", "version", "id"],
+        help: "run it again after it has ended unsuccessfully; dependents=yes also revives its cancelled dependents",
+        action: VerbAction::Command(retry),
     },
     Verb {
         name: "delete",
@@ -244,6 +251,11 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Delete)),
     },
 ];
+
+fn retry(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let with_dependents = attributes.parsed("dependents", yes_no::parse)?.unwrap_or(false);
+    verb(request, attributes, if with_dependents { JobVerb::RetryWithDependents } else { JobVerb::Retry })
+}
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: JobVerb) -> Result<Command, Refusal> {
     Ok(Command::Job { job: JobId(request.object), verb, conditions: attributes.conditions()? })

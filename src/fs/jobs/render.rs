@@ -55,6 +55,7 @@ fn termination_reason(job: &Job) -> Option<&'static str> {
         JobStopReason::Cancelled => "it was cancelled",
         JobStopReason::Deadline => "its deadline has passed",
         JobStopReason::InputFailed => "its input could not be stored",
+        JobStopReason::DependencyFailed => "a dependency did not succeed",
     })
 }
 
@@ -80,12 +81,14 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("nodes", comma_list::print_any(&job.spec.nodes))
         .optional_line("waits-for", nonzero(view.waits_for))
         .optional_line("not-before", view.not_before)
+        .optional_line("every", view.every)
         .optional_line("next-run", view.next_run)
         .optional_line("runs", view.runs)
         .optional_line("last-run", view.last_run)
         .optional_line("run-of", view.run_of)
         .optional_line("run-for", view.run_for)
         .optional_line("members", view.members.map(|count| format!("{}-{}", view.id + 1, view.id + u64::from(count))))
+        .optional_line("running-max", job.array.and(job.spec.extras.running_max))
         .optional_line("members-failed", view.members_failed.and_then(nonzero))
         .optional_line("members-cancelled", view.members_cancelled.and_then(nonzero))
         .optional_line("member-of", view.member_of)
@@ -109,12 +112,17 @@ pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let job = job(request)?;
+    let mut spec = JobSpec::clone(&job.spec);
+    // The limit belongs to the array, and `new` refuses it for a single job.
+    if job.index.is_some() {
+        spec.extras.running_max = None;
+    }
     if job.spec.env.is_empty() || request.reader().sees_data_of(&job.owner) {
-        return Ok(format!("{}\n", job.spec));
+        return Ok(format!("{spec}\n"));
     }
     // `new` rejects names without values, so a copy of this text cannot run with the wrong environment.
     let names: Vec<&str> = job.spec.env.iter().map(|(name, _)| name.as_str()).collect();
-    let without_env = JobSpec { env: Default::default(), ..JobSpec::clone(&job.spec) };
+    let without_env = JobSpec { env: Default::default(), ..spec };
     Ok(format!("{without_env} env={}\n", quote(&names.join("\n"))))
 }
 
@@ -162,6 +170,10 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
         JobState::Ready => state.explain_job(job),
         JobState::Pending if job.is_uncommitted() => {
             "its attempt has ended; waiting for the cluster to record the result\n".to_owned()
+        }
+        JobState::Pending if job.waits_for_slot() => {
+            let limit = job.spec.extras.running_max.unwrap_or_default();
+            format!("waiting for another member of its array to end: running-max={limit}\n")
         }
         JobState::Pending => {
             let dependencies = job.spec.after.iter().filter(|_| job.array.is_none());
@@ -212,6 +224,7 @@ fn view_without_spec(state: &State, reader: Reader<'_>, job: &Job) -> view::Job 
         members_cancelled: job.array.map(|members| members.cancelled),
         waits_for: job.unmet_deps,
         not_before: job.not_before_ms.map(rfc3339),
+        every: job.spec.schedule.as_ref().and_then(|schedule| schedule.every_text()),
         next_run: job.next_run_ms().map(rfc3339),
         runs: runs.map(|runs| runs.created),
         last_run: runs.and_then(|runs| runs.last).map(|last| last.0),

@@ -92,7 +92,11 @@ const VMS: &[Field] = &[
     field("insert", "image").one_of("isos").help("an imported ISO").required(),
 ];
 
-const JOBS: &[Field] = &[field("new", "image").one_of("job-images"), field("new", "node").one_of("nodes")];
+const JOBS: &[Field] = &[
+    field("new", "image").one_of("job-images"),
+    field("new", "node").one_of("nodes"),
+    field("retry", "dependents").form("yes|no").help("whether to retry the jobs that its failure cancelled too"),
+];
 
 const NODES: &[Field] = &[
     field("set", "labels").form("LABEL,...").help("words that VMs and jobs can require, such as ssd,rack:3"),

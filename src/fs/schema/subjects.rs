@@ -19,7 +19,7 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("jobs", "General", "cmd queue isolation cpus memory timeout retries"),
     ("jobs", "Program", "argv env secret in image vm entrypoint user workdir"),
     ("jobs", "Limits", "disk output network egress tree grace keep"),
-    ("jobs", "Schedule", "at deadline every missed overlap count after when backoff on-lost"),
+    ("jobs", "Schedule", "at deadline every missed overlap count running-max after when backoff on-lost"),
     ("jobs", "Placement", "node need labels priority"),
     ("users", "Quota", "vms-max cpus-max memory-max disk-max images-max queued-jobs-max"),
     ("ipam", "Addresses", "gateway reserved range"),

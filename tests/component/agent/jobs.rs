@@ -68,7 +68,7 @@ impl Fixture {
     fn stored_attempts(&self, job: JobId) -> Vec<String> {
         let entries = std::fs::read_dir(self.dir.path().join("data/jobs")).unwrap();
         let attempt =
-            |name: &str| Some(name.strip_prefix(&format!("{job}-"))?.strip_suffix("-simulated").unwrap().to_owned());
+            |name: &str| Some(name.strip_prefix(&format!("{job}-"))?.trim_end_matches("-simulated").to_owned());
         let mut names: Vec<String> =
             entries.filter_map(|entry| attempt(entry.unwrap().file_name().to_str().unwrap())).collect();
         names.sort();
@@ -142,11 +142,12 @@ async fn short_job_reports_start_and_exit_in_one_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_job_is_retried_and_only_the_last_attempt_is_kept() {
+async fn failed_job_is_retried_and_earlier_attempts_keep_only_their_output() {
     let fixture = Fixture::new().await;
     let id = fixture.new_job(JobSpec { retries: 2, backoff_ms: 1_000, ..spec("exit 3") }).await;
     let job = fixture.wait_for_job(id, JobState::Dead).await;
-    assert_eq!((job.attempt, fixture.jobs.starts_of(id.0), fixture.stored_attempts(id)), (3, 3, vec!["3".to_owned()]));
+    assert_eq!((job.attempt, fixture.jobs.starts_of(id.0)), (3, 3));
+    assert_eq!(fixture.stored_attempts(id), ["1-output", "2-output", "3"]);
     fixture.send_job(id, JobVerb::Retry).await;
     assert_eq!(fixture.wait_for_job(id, JobState::Dead).await.attempt, 6);
 }

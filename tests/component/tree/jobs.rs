@@ -1,9 +1,10 @@
 //! A job's files that block, respond to a write, or are written in parts.
 
-use super::harness::{Cluster, read_all, read_next, resolve, write};
+use super::harness::{Cluster, blocks, read_all, read_next, resolve, write};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
-use blixard::fs::tree::{Handle, OpenMode, Tree};
+use blixard::fs::tree::{Caller, Handle, OpenMode, StreamRequest, Tree};
+use blixard::text::Code;
 use std::time::Duration;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };
@@ -307,4 +308,53 @@ async fn adapters_list_their_nodes_and_can_be_disabled() {
     cluster.report(Command::NodeAdapters { adapters: Vec::new(), broken }).await;
     let status = cluster.read("adapters/process/status").await;
     assert!(status.contains("\nbroken alpha since ") && status.ends_with("Z: no space left\n"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn out_fails_at_its_end_if_a_retry_follows() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=false retries=1 backoff=10m").await.unwrap();
+    report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
+    let caller = Caller { dialect: "9P2000.L", from: "pid 1".to_owned(), ..cluster.root() };
+    let open = |path: &str, mode| cluster.open(&caller, path, mode).unwrap().handle;
+    let (out, first) = (open("jobs/1/out", READ), "out of attempt 1 of job 1\n");
+    assert_eq!(read_next(&*out).await, first);
+    assert!(blocks(out.read(0, 100)), "the attempt has no outcome yet");
+    report(&cluster, ended(ExitKind::Code(1))).await;
+    assert_eq!(read_all(&*out).await.unwrap_err().code, Code::Stale);
+    assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, first);
+    assert_eq!(text(&*open("jobs/1/attempts/1/out", READ)).await, first);
+
+    let events = open("jobs/1/events", READ);
+    read_next(&*events).await;
+    assert_eq!(text(&*open("jobs/1/out", READ)).await, first, "as an older `run --follow` reads it");
+    let waiting = events.read(0, 100);
+    assert_eq!(read_all(&*open("jobs/1/out", READ)).await.unwrap_err().code, Code::Stale, "beside a `cat events`");
+    drop((waiting, events));
+
+    cluster.write("jobs/1/ctl", "cancel").await.unwrap();
+    assert_eq!(text(&*open("jobs/1/out", READ)).await, first);
+    assert_eq!(read_all(&*out).await.unwrap_err().code, Code::Stale, "an open file keeps failing");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_arrays_output_only_grows() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=true count=2 retries=1").await.unwrap();
+    let open = |mode| cluster.open(&cluster.root(), "jobs/1/out", mode).unwrap().handle;
+    let report = |job, report| cluster.report(Command::JobReport { job: JobId(job), attempt: 1, report });
+    report(2, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
+    report(3, ended(ExitKind::Code(0))).await;
+    let out = open(READ);
+    assert!(blocks(out.read(0, 100)), "the first member may yet be retried");
+    assert_eq!(text(&*open(NONBLOCKING)).await, "");
+    assert_eq!(StreamRequest::Size.measure(&*out).await, Ok(0));
+    report(2, ended(ExitKind::Code(0))).await;
+    assert_eq!(text(&*out).await, "out of attempt 1 of job 2\nout of attempt 1 of job 3\n");
+    assert_eq!(StreamRequest::Size.measure(&*out).await, Ok(52));
+    for (offset, expected) in [(46, "job 3\n"), (20, "job 2\n"), (52, "")] {
+        assert_eq!(resolve(out.read(StreamRequest::At(offset).encode(), 100)).await.unwrap(), expected);
+    }
+    cluster.write("jobs/3/ctl", "delete").await.unwrap();
+    assert_eq!(read_all(&*open(READ)).await.unwrap_err().code, Code::NotFound);
 }

@@ -61,7 +61,10 @@ fn evicted_jobs_keep_their_files_across_restarts_until_deleted() {
         assert_eq!(node.blixard(&["logs", id]), "attempt 2\n");
     }
     member.write("ctl", "set resident-jobs=0\n").unwrap();
-    assert_eq!((attempt_dirs(&member), attempt_dirs(&worker)), (1, 1));
+    assert_eq!((attempt_dirs(&member), attempt_dirs(&worker)), (2, 2));
+    for id in &ids {
+        assert_eq!(worker.read(&format!("jobs/{id}/attempts/1/out")), "attempt 1\n");
+    }
     ids.iter().for_each(|id| std::fs::remove_dir(worker.path(&format!("jobs/{id}"))).unwrap());
     wait_for("the output to be removed", || attempt_dirs(&member) + attempt_dirs(&worker) == 0);
 }

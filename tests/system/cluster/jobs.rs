@@ -86,6 +86,15 @@ fn job_is_created_run_and_read_on_three_different_nodes() {
         assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 5"));
         assert_eq!(node.blixard(&["logs", &id]), "got 0\ngot 1\ngot 2\n");
     }
+    // An array's input, output and files pass between nodes too.
+    let array = alpha.new_object("jobs/new", "cmd='tee copy; echo $BLIXARD_INDEX' count=2 in=open node=beta").unwrap();
+    alpha.write(&format!("jobs/{array}/in"), "shared ").unwrap();
+    gamma.read("sync");
+    assert_eq!(gamma.read(&format!("jobs/{array}/out")), "shared 0\nshared 1\n");
+    let mut files = tar::Archive::new(std::fs::File::open(gamma.path(&format!("jobs/{array}/get"))).unwrap());
+    let names: Vec<_> = files.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned()).collect();
+    assert_eq!(names, ["0", "0/copy", "1", "1/copy"].map(PathBuf::from));
+    drop(files);
     // Cancel through another node.
     let id = start_job(gamma, alpha, "cmd='echo on; sleep 1000' node=beta in=none", "on");
     alpha.blixard(&["cancel", &id]);
@@ -113,17 +122,31 @@ fn follow_sees_all_output_across_a_daemon_restart() {
     let lab = Lab::new(3);
     let _cleanup = JobCleanup::new(&lab);
     let mut nodes = cluster_with_config("", "qemu", &lab, 3);
-    let line = "for n in $(seq 10); do echo $n; sleep 1; done";
-    let mut follower = nodes[0].command(&["run", line, "node=beta", "--follow"]);
-    let mut follower = follower.stdout(Stdio::piped()).spawn().unwrap();
-    let mut stdout = BufReader::new(follower.stdout.take().unwrap());
-    let mut output = String::new();
-    stdout.read_line(&mut output).unwrap();
+    let socket = |index: usize| format!("unix!{}/sock", nodes[index].data().display());
+    let spawn = |at: &str, arguments: &[&str]| {
+        let mut child = nodes[0].command(arguments).env("BLIXARD", at).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut stdout, mut output) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+        stdout.read_line(&mut output).unwrap();
+        (child, stdout, output)
+    };
+    nodes[1].blixard(&["run", "true"]);
+    let (beta, both) = (socket(1), format!("{},{}", socket(1), socket(2)));
+    let run = spawn(&both, &["run", "echo before; cat", "in=open", "node=beta", "--follow"]);
+    nodes[0].read("sync");
+    // The job's node restarts. Clients move to another node, stay on one, or wait for the only one that they know.
+    let clients = [
+        (run, "before\nafter\n"),
+        (spawn(&socket(0), &["logs", "-f", "2"]), "before\nafter\n"),
+        (spawn(&beta, &["logs", "-f", "2"]), "before\nafter\n"),
+        (spawn(&both, &["wait", "1", "2"]), "1 succeeded\n2 succeeded\n"),
+    ];
     nodes[1].kill();
     nodes[1].start(&[]);
-    stdout.read_to_string(&mut output).unwrap();
-    assert_eq!(output.split_whitespace().collect::<Vec<_>>().join(" "), "1 2 3 4 5 6 7 8 9 10");
-    assert!(follower.wait().unwrap().success());
+    nodes[0].write("jobs/2/in", "after\n").unwrap();
+    for ((mut child, mut stdout, mut output), expected) in clients {
+        stdout.read_to_string(&mut output).unwrap();
+        assert_eq!((&*output, child.wait().unwrap().code()), (expected, Some(0)));
+    }
 }
 
 #[test]
@@ -172,12 +195,15 @@ fn job_on_a_lost_node_is_retried_elsewhere_or_fails() {
     wait_for("the lost attempts to be killed", || job_processes(nodes[1].data()).is_empty());
     wait_for("the removal of the attempt's directory", || !dir.exists());
     for node in &nodes {
+        assert_eq!(node.read(&format!("jobs/{again}/attempts/1/out")), "try 1\n", "it is still on beta");
         assert_eq!(
             (final_state(node, &again), final_state(node, &once)),
             ("succeeded".to_owned(), "failed".to_owned())
         );
         assert_eq!(node.value(&format!("jobs/{once}/status"), "attempt").as_deref(), Some("1"));
     }
+    nodes[0].write(&format!("jobs/{again}/ctl"), "delete\n").unwrap();
+    wait_for("the removal of the saved output", || !nodes[1].data().join(format!("jobs/{again}-1-output")).exists());
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! The daemon queries a running job through the shim's socket in the run directory, and reads the result of an ended
 //! job from the files that the shim leaves. A restarted daemon therefore loses no information.
 
-mod daemon;
+pub(crate) mod daemon;
 pub mod limits;
 mod plan;
 mod sandbox;

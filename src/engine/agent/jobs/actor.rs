@@ -9,12 +9,16 @@ use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
 use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
-use blixard_engine_state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
+use blixard_engine_state::rules::RULES_SWEEPS;
+use blixard_engine_state::{
+    ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState, JobSummary,
+};
 use blixard_guest::container::ContainerConfig;
 use blixard_guest::trust;
 use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
 use futures::FutureExt;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -79,7 +83,12 @@ impl JobActor {
     async fn reconcile(&self) -> Result<PassOutcome, String> {
         let state = self.shared.engine.state();
         let (summary, resident) = (state.jobs.summary(self.id), state.jobs.get(self.id).cloned());
+        // After a rollback, an older release could not remove saved output.
+        let saves_output = state.rules() >= RULES_SWEEPS;
         drop(state);
+        if saves_output {
+            self.keep_output_of(summary.map_or(0..0, JobSummary::earlier_attempts)).await?;
+        }
         remove_attempts(&self.shared.adapters, self.id, self.shared.attempt_to_keep(summary)).await?;
         match (summary, resident) {
             (Some(summary), Some(job)) if self.shared.is_active_here(summary) => self.run_attempt(&job).await,
@@ -90,6 +99,18 @@ impl JobActor {
             }
             _ => Ok(PassOutcome::Done),
         }
+    }
+
+    /// Saves the output of these attempts, and removes the saved output of all others.
+    async fn keep_output_of(&self, earlier: Range<u64>) -> Result<(), String> {
+        let adapters = &self.shared.adapters;
+        for attempt in adapters.attempts(self.id.0).into_iter().filter(|attempt| earlier.contains(attempt)) {
+            // The next attempt matters more than this output.
+            if let Err(error) = adapters.save_output(self.id.0, attempt).await {
+                blixard_util::warn!(job = %self.id, attempt, %error, "cannot keep the output of an earlier attempt");
+            }
+        }
+        adapters.remove_saved_output(self.id.0, &earlier).map_err(|error| error.to_string())
     }
 
     /// Stops an attempt that was declared lost, and keeps its output.

@@ -136,7 +136,7 @@ impl Feed<'_> {
             if self.engine.state().jobs.get(self.job.id).is_none_or(|job| job.attempt != self.job.attempt) {
                 return Err(FeedError::Obsolete);
             }
-            match read_input(self.engine, self.store, self.job.id, offset).await {
+            match read_input(self.engine, self.store, self.job.input_holder(), offset).await {
                 Ok(InputRead::Data(bytes)) => return Ok(Some(bytes)),
                 Ok(InputRead::End) => return Ok(None),
                 Ok(InputRead::Absent) => return Err(FeedError::Obsolete),

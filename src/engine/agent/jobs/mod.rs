@@ -55,6 +55,7 @@ pub(super) async fn terminate_all(
     let adapters = adapters.map_err(|error| format!("{}: {error}", dir.display()))?;
     for job in adapters.jobs() {
         remove_attempts(&adapters, JobId(job), None).await?;
+        adapters.remove_saved_output(job, &(0..0)).map_err(|error| error.to_string())?;
         if !adapters.attempts(job).is_empty() {
             return Err(format!(
                 "job {job} was started with an adapter that this host no longer has: {}",
@@ -324,7 +325,12 @@ async fn watch_jobs(shared: &Arc<JobsShared>, stop: &CancellationToken) -> Resul
         for (before, now) in state.jobs.summaries_changed_since(&known.jobs) {
             // Several changes may be coalesced: another attempt may also have run and finished here.
             let previously_kept = shared.attempt_to_keep(before);
-            let needs_cleanup = previously_kept.is_some() && shared.attempt_to_keep(now) != previously_kept;
+            let is_superseded = previously_kept.is_some() && shared.attempt_to_keep(now) != previously_kept;
+            // The output of earlier attempts stays here after the job has moved to another node.
+            let has_older_output = before.is_some_and(|before| {
+                now.is_none_or(|now| now.attempt != before.attempt) && shared.adapters.has_files_of(before.id.0)
+            });
+            let needs_cleanup = is_superseded || has_older_output;
             let was_active = before.is_some_and(|job| shared.is_active_here(job));
             let is_lost = was_active && now.is_some_and(|job| shared.is_lost_here(job));
             match before.or(now).map(|job| job.id) {

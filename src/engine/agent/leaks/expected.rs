@@ -223,6 +223,13 @@ fn add_jobs(expected: &mut Expected, state: &State, node: NodeId) {
     for (id, job) in state.jobs.evicted_after(JobId(0)).filter(|(_, job)| job.node == Some(node)) {
         expected.allow_owner(&[Kind::Directory], Owner::Attempt(id.0, job.attempt));
     }
+    // Any node may have the output of an earlier attempt. The stub of an evicted job does not say which.
+    let evicted = state.jobs.evicted_after(JobId(0)).map(|(_, job)| job.summary());
+    for job in state.jobs.iter().map(|job| job.summary()).chain(evicted) {
+        for attempt in job.earlier_attempts() {
+            expected.allow_owner(&[Kind::Directory], Owner::Attempt(job.id.0, attempt));
+        }
+    }
 }
 
 fn add_images(expected: &mut Expected, state: &State, node: NodeId) {

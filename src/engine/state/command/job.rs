@@ -13,6 +13,14 @@ pub enum JobVerb {
     Retry,
     /// Deletes the job; rejected until it has finished.
     Delete,
+    /// Like `Retry`, and also retries the jobs that were cancelled because this one did not succeed.
+    RetryWithDependents,
+}
+
+impl JobVerb {
+    pub fn is_retry(self) -> bool {
+        matches!(self, JobVerb::Retry | JobVerb::RetryWithDependents)
+    }
 }
 
 /// An agent's report about one attempt of a job.

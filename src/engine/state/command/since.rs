@@ -9,9 +9,9 @@ use crate::image::ImportReport;
 use crate::node::platform::Feature;
 use crate::rules::{
     RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
-    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
-use crate::{Declaration, ObjectKind, TokenVerb};
+use crate::{Declaration, JobVerb, ObjectKind, TokenVerb};
 use blixard_util::added;
 
 impl Command {
@@ -109,6 +109,7 @@ impl Command {
                 problems.iter().map(crate::NodeProblem::since).fold(RULES_MONITORING, u8::max)
             }
             Command::RecallJob(_) | Command::RecallMembers { .. } => RULES_HISTORY,
+            Command::Job { verb: JobVerb::RetryWithDependents, .. } => RULES_SWEEPS,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
             Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,

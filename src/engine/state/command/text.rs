@@ -446,6 +446,7 @@ impl fmt::Display for JobVerb {
             JobVerb::Go => "go",
             JobVerb::Cancel => "cancel",
             JobVerb::Retry => "retry",
+            JobVerb::RetryWithDependents => "retry dependents=yes",
             JobVerb::Delete => "delete",
         })
     }

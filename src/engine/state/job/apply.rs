@@ -1,5 +1,7 @@
 //! Applies the commands of jobs: creation, verbs, input and reports.
 
+use super::JobChange;
+use super::access::{check_control, check_target_vm_access};
 use super::admission::{check_job_environment, insert_job, new_job_id};
 use super::arrays::{change_each_member, create_array, delete_members, retry_array};
 use super::eviction::recall::not_recalled;
@@ -9,6 +11,7 @@ use super::lifecycle::{apply_job_change, charge_job_changes, store_job};
 use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
+use super::retry_dependents::retry_with_dependents;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
 use crate::family::inherit;
 use crate::job::spec::syntax::check_env_rules;
@@ -18,7 +21,7 @@ use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{
     AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
-    JobRequest, JobStopReason, JobVerb, NodeId, Permission, Reply, VmId,
+    JobRequest, JobStopReason, JobVerb, NodeId, Permission, Reply,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -34,6 +37,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     }
     check_env_rules(&spec.env, tx.state.rules())?;
     spec.check()?;
+    spec.check_array_request(tx.state.rules())?;
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
@@ -73,7 +77,7 @@ pub(crate) fn job_verb(
     let mut job = tx.state.jobs.existing(id)?;
     check_control(tx, id)?;
     conditions.check_version(format_args!("job {id}"), job.version)?;
-    if *verb == JobVerb::Retry {
+    if verb.is_retry() {
         check_target_vm_access(tx, job.spec.vm)?;
     }
     let change = match verb {
@@ -82,6 +86,7 @@ pub(crate) fn job_verb(
         JobVerb::Cancel => job.cancel(),
         JobVerb::Retry if job.array.is_some() => retry_array(tx, &mut job)?,
         JobVerb::Retry => retry_job(tx, &mut job)?,
+        JobVerb::RetryWithDependents => return retry_with_dependents(tx, job),
         JobVerb::Delete => {
             let change = tx.state.jobs.deletion_of(&job)?;
             delete_members(tx, id, job.member_count())?;
@@ -105,17 +110,13 @@ fn evicted_job_verb(
             let members = tx.state.jobs.member_ids(job.id, job.member_count).len();
             charge_job_changes(tx, members).map(|()| Reply::Unchanged)
         }
-        JobVerb::Retry => Err(not_recalled(job.id)),
+        JobVerb::Retry | JobVerb::RetryWithDependents => Err(not_recalled(job.id)),
         JobVerb::Delete => {
             delete_members(tx, job.id, job.member_count)?;
             remove_evicted_job(tx, job.id);
             Ok(Reply::Done)
         }
     }
-}
-
-fn check_control(tx: &Transaction<'_>, id: JobId) -> Result<(), Refusal> {
-    tx.check_permission(AccessTarget::Job(id), Permission::Control, format_args!("job {id}"))
 }
 
 /// The job, if the user may write its input, and the tail of that input.
@@ -129,7 +130,15 @@ fn job_with_input(tx: &Transaction<'_>, id: JobId) -> Result<(Job, JobInput), Re
     let Some(job) = job.filter(|job| !job.state.is_final()) else {
         return Err(Refusal::busy(format!("job {id} cannot accept input (busy): it has finished")));
     };
-    if job.stop_reason == Some(JobStopReason::InputFailed) {
+    let has_input = job.spec.input != InputMode::None;
+    if let Some(array) = job.array_parent().filter(|_| has_input) {
+        return Err(Refusal::invalid(format!(
+            "invalid write: job {id} reads the input of its array; write to jobs/{array}/in"
+        )));
+    }
+    // The parent of an array has no stop reason: it ends when its members have.
+    let has_array_failed = has_input && job.array.is_some() && tx.state.jobs.input(id).is_none();
+    if has_array_failed || job.stop_reason == Some(JobStopReason::InputFailed) {
         return Err(Refusal::busy(format!("job {id} cannot accept input (busy): an earlier write has failed it")));
     }
     let Some(input) = tx.state.jobs.inputs.get(&id).cloned() else {
@@ -193,6 +202,13 @@ pub(crate) fn store_job_input(tx: &mut Transaction<'_>, id: JobId, step: &InputS
                 return Ok(Reply::Unchanged);
             }
             tx.state.jobs.remove_input(id);
+            if job.array.is_some() {
+                change_each_member(tx, &job, |_, member| {
+                    let is_ending = member.state.is_final() || member.stop_reason.is_some();
+                    Ok(if is_ending { JobChange::Unchanged } else { member.fail_for_input(message) })
+                })?;
+                return Ok(Reply::Done);
+            }
             let change = job.fail_for_input(message);
             Ok(apply_job_change(tx, job, change))
         }
@@ -248,14 +264,6 @@ fn commit_part(tx: &mut Transaction<'_>, id: JobId, part: &InputPart) -> Result<
 
 fn input_changed(id: JobId) -> Refusal {
     Refusal::stale(format!("the input of job {id} did not match: another writer has changed it"))
-}
-
-/// Controlling a job that runs inside an existing VM also controls that VM, so the user must still have that right.
-fn check_target_vm_access(tx: &Transaction<'_>, vm: Option<VmId>) -> Result<(), Refusal> {
-    match vm.filter(|vm| tx.state.vms.get(*vm).is_some()) {
-        Some(vm) => tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}")),
-        None => Ok(()),
-    }
 }
 
 pub(crate) fn job_report(

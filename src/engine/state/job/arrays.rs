@@ -3,15 +3,18 @@
 //!
 //! The parent never runs on a node. It is pending until all members have finished and succeeds if they all did, so
 //! waiting for the parent waits for the whole array. A verb written to the parent applies to every member.
+//!
+//! The parent holds the input, and every member reads all of it.
 
 use super::JobChange;
 use super::admission::{insert_job, new_job_id};
 use super::eviction::recall::not_recalled;
 use super::eviction::remove_evicted_job;
 use super::lifecycle::{apply_job_change, change_each_job, charge_job_changes, store_job};
-use super::retry::retry_without_parent;
+use super::retry::{check_input_is_kept, retry_without_parent};
 use crate::machine::transaction::Transaction;
-use crate::{EventKind, InputMode, Job, JobId, JobSpec, JobState, Jobs, Reply};
+use crate::rules::RULES_SWEEPS;
+use crate::{EventKind, InputMode, Job, JobId, JobInput, JobSpec, JobState, Jobs, Reply};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -65,6 +68,11 @@ impl Job {
         self.index.map(|index| JobId(self.id.0.saturating_sub(u64::from(index) + 1)))
     }
 
+    /// The job that holds this job's input: the parent of its array, or else itself.
+    pub fn input_holder(&self) -> JobId {
+        self.array_parent().unwrap_or(self.id)
+    }
+
     /// Counts a member that was cancelled together with this parent.
     pub(super) fn count_cancelled(&mut self) {
         self.array.iter_mut().for_each(|members| members.add_outcome(JobState::Cancelled));
@@ -100,11 +108,27 @@ impl Job {
 }
 
 impl JobSpec {
+    /// The checks of a submitted spec that a member's spec need not pass.
+    pub(super) fn check_array_request(&self, rules: u8) -> Result<(), Refusal> {
+        if self.count.is_none() && self.extras.running_max.is_some() {
+            return Err(Refusal::invalid(
+                "invalid running-max=: it limits the members of an array; add count=, or set the limit on a queue",
+            ));
+        }
+        // `Command::since` cannot decide this, because older logs have such requests and refused them with EINVAL.
+        if self.count.is_some() && self.input != InputMode::None && rules < RULES_SWEEPS {
+            return Err(Refusal::invalid(format!(
+                "invalid count=: an array takes no input until every node is upgraded (rules {RULES_SWEEPS})"
+            )));
+        }
+        Ok(())
+    }
+
     /// Validates `count=`.
     pub(crate) fn check_count(&self) -> Result<(), Refusal> {
         let Some(count) = self.count else { return Ok(()) };
-        if self.input != InputMode::None || self.schedule.is_some() {
-            return Err(Refusal::invalid("invalid count=: it cannot be combined with in= or every="));
+        if self.schedule.is_some() {
+            return Err(Refusal::invalid("invalid count=: it cannot be combined with every="));
         }
         if self.after.len().saturating_mul(usize::try_from(count).unwrap_or(usize::MAX)) > ARRAY_DEPENDENCIES_MAX {
             let message = format!(
@@ -143,6 +167,9 @@ pub(super) fn create_array(tx: &mut Transaction<'_>, job: Job, count: u32) -> Re
     let spec = Arc::new(JobSpec { count: None, ..JobSpec::clone(&job.spec) });
     let array = Some(ArrayCounts { count, failed: 0, cancelled: 0 });
     let (parent, rule, owner) = (job.id, job.rule.clone(), job.owner.clone());
+    if spec.input != InputMode::None {
+        tx.state.jobs.inputs.insert(parent, JobInput::default());
+    }
     store_job(
         tx,
         Job { array, unmet_deps: count, not_before_ms: None, state: JobState::Pending, ..job },
@@ -195,6 +222,7 @@ pub(super) fn retry_array(tx: &mut Transaction<'_>, array: &mut Job) -> Result<J
     if let Some(member) = tx.state.jobs.needed_for_retry(array.id).first() {
         return Err(not_recalled(*member));
     }
+    check_input_is_kept(tx, array)?;
     // Checked for all members together, so that the array is not retried in part.
     let retried = tx.state.jobs.resident_members(array).iter().filter(|job| job.state.may_be_retried()).count();
     tx.state.check_may_queue(&array.owner, &array.spec, retried as u64)?;

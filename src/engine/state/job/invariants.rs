@@ -55,7 +55,13 @@ pub(crate) fn check_job_indexes(state: &State) -> Result<(), String> {
         let awaits = |job: &Job| job.spec.after.contains(dependency) || job.members().any(|id| id == *dependency);
         state.jobs.get(*id).is_none_or(|job| job.state != JobState::Pending || awaits(job))
     };
+    let is_within_limit = |array: &Job| {
+        let members = array.members().filter_map(|id| jobs.get(id));
+        let taken = members.filter(|job| job.state == JobState::Ready || job.is_active());
+        array.spec.extras.running_max.is_none_or(|limit| taken.count() as u64 <= u64::from(limit))
+    };
     let rules = [
+        (all_jobs().all(|job| is_within_limit(job)), "an array's ready and active members are within running-max="),
         (
             all_jobs().all(|job| jobs.dead.contains(&(job.spec.queue.as_str().into(), job.id)) == job.is_dead_letter()),
             "the dead-letter index matches the jobs",

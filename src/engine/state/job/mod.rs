@@ -28,6 +28,7 @@
 #![doc = include_str!("transitions.txt")]
 //! ```
 
+mod access;
 pub mod adapters;
 mod admission;
 pub(super) mod apply;
@@ -36,6 +37,7 @@ mod attempt;
 pub(crate) mod clock_step;
 pub mod cron;
 mod dependencies;
+pub mod earlier_attempts;
 pub(super) mod eviction;
 pub(super) mod input;
 pub(super) mod invariants;
@@ -44,6 +46,8 @@ pub(super) mod quota;
 pub(super) mod recurring;
 mod restore;
 pub(super) mod retry;
+mod retry_dependents;
+pub(super) mod running_max;
 pub mod schedule;
 pub mod spec;
 pub mod stored_input;
@@ -55,12 +59,16 @@ use super::{
     ArrayCounts, DependencyCondition, Event, EventKind, History, JobId, JobRequest, JobSpec, MatchedRule, NodeId,
     Subject,
 };
+use crate::rules::RULES_SWEEPS;
 use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
+use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
+use earlier_attempts::FormerNode;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use thin_vec::ThinVec;
 
 /// The longest delay before a retry, excluding jitter.
 pub const BACKOFF_MAX_MS: u64 = 600_000;
@@ -107,6 +115,8 @@ pub enum JobStopReason {
     Deadline,
     /// Its input could not be stored. It is also set for a job that was still waiting.
     InputFailed,
+    /// A job in its `after=` did not succeed. Only a waiting job ends for this reason.
+    DependencyFailed,
 }
 
 /// How an attempt's process terminated.
@@ -223,6 +233,9 @@ pub struct Job {
     /// The entry that last changed it.
     pub changed_seq: u64,
     pub history: History,
+    /// Oldest first. It is empty if all attempts ran on one node.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub former_nodes: ThinVec<FormerNode>,
 }
 
 /// The effect of a verb or report on a job.
@@ -272,6 +285,7 @@ impl Job {
             changed: now,
             changed_seq: 0,
             history: History::default(),
+            former_nodes: ThinVec::new(),
         };
         if job.is_unblocked() {
             job.state = JobState::Ready;
@@ -280,7 +294,9 @@ impl Job {
     }
 
     fn is_unblocked(&self) -> bool {
-        self.unmet_deps == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none()
+        // Only `release_members` makes a member of a limited array ready.
+        let needs_slot = self.spec.extras.running_max.is_some();
+        self.unmet_deps == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none() && !needs_slot
     }
 
     /// True if a node may have a process for this job.
@@ -334,7 +350,7 @@ impl Job {
     }
 
     /// Records that a dependency has finished.
-    pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool) -> JobChange {
+    pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool, rules: u8) -> JobChange {
         if self.state != JobState::Pending || self.unmet_deps == 0 {
             return JobChange::Unchanged;
         }
@@ -345,6 +361,9 @@ impl Job {
                 ERROR_BYTES_MAX,
             ));
             self.unmet_deps = 0;
+            if rules >= RULES_SWEEPS {
+                self.stop_reason = Some(JobStopReason::DependencyFailed);
+            }
             return self.finish(JobState::Cancelled);
         }
         self.ready_if_unblocked()
@@ -473,6 +492,7 @@ impl Job {
     /// is unknown; a recurring job continues from now.
     pub(super) fn reset_after_restore(&mut self, now: HybridTime) -> EventKind {
         self.node = None;
+        self.former_nodes.clear();
         if self.state.is_final() {
             return EventKind::Unassigned;
         }
@@ -488,7 +508,7 @@ impl Job {
 
 pub(super) fn final_state_for(reason: JobStopReason) -> JobState {
     match reason {
-        JobStopReason::Cancelled => JobState::Cancelled,
+        JobStopReason::Cancelled | JobStopReason::DependencyFailed => JobState::Cancelled,
         JobStopReason::Deadline => JobState::TimedOut,
         JobStopReason::InputFailed => JobState::Failed,
     }

@@ -19,15 +19,7 @@ pub(crate) fn retry_job(tx: &mut Transaction<'_>, job: &mut Job) -> Result<JobCh
 pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> Result<JobChange, Refusal> {
     tx.state.jobs.check_dependents_notified(job.id)?;
     tx.state.queues.check_isolation(&job.spec)?;
-    if job.spec.input != InputMode::None && tx.state.jobs.input(job.id).is_none() && job.state.may_be_retried() {
-        let fate = match job.stop_reason {
-            Some(JobStopReason::InputFailed) => "could not be stored",
-            _ => "was evicted to make space for other jobs",
-        };
-        let message = format!("job {} cannot be retried (busy): its input {fate}; create a new job", job.id);
-        return Err(Refusal::busy(message));
-    }
-    tx.state.jobs.check_input_quota_for_retry(job)?;
+    check_input_is_kept(tx, job)?;
     let is_unfinished = |id: &&JobId| tx.state.jobs.is_unfinished(**id);
     let (unfinished, ended): (Vec<JobId>, Vec<JobId>) = job.spec.after.iter().partition(is_unfinished);
     // The outcome of a dependency that ran is ignored, because the user who retries knows it. A cancelled chain
@@ -58,6 +50,24 @@ pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> R
         tx.state.jobs.dependents.remove(&(id, job.id));
     }
     Ok(change)
+}
+
+/// Checks that the job's input still exists, and that its owner's quota has room for it again.
+pub(super) fn check_input_is_kept(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
+    let (jobs, holder) = (&tx.state.jobs, job.input_holder());
+    if job.spec.input != InputMode::None && jobs.input(holder).is_none() && job.state.may_be_retried() {
+        let fate = match job.stop_reason {
+            Some(JobStopReason::InputFailed) => "could not be stored",
+            _ if job.array.is_some() => "is no longer stored",
+            _ => "was evicted to make space for other jobs",
+        };
+        let message = format!("job {} cannot be retried (busy): its input {fate}; create a new job", job.id);
+        return Err(Refusal::busy(message));
+    }
+    match jobs.get(holder) {
+        Some(holder) => jobs.check_input_quota_for_retry(holder),
+        None => Ok(()),
+    }
 }
 
 /// Makes the parent wait again for a retried member that had finished in `previous_state`, even if the parent has

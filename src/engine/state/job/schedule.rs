@@ -98,6 +98,14 @@ impl JobSchedule {
         Ok(Some(JobSchedule { at_ms, every, missed, overlap }))
     }
 
+    /// The value of `every=`, without quotes.
+    pub fn every_text(&self) -> Option<String> {
+        Some(match self.every.as_ref()? {
+            Recurrence::Interval(interval_ms) => duration::print(*interval_ms),
+            Recurrence::Cron(cron) => cron.to_string(),
+        })
+    }
+
     /// The first occurrence strictly after `ms`, if any.
     pub fn next_after(&self, ms: u64) -> Option<u64> {
         let first_ms = self.at_ms.unwrap_or(0);

@@ -6,9 +6,11 @@ use super::parking::{PARKING_BATCH_JOBS, park, recheck_parked, should_park};
 use super::reservation::{consume_reservation, is_starved, reserve_for_jobs, revalidate_reservation};
 use crate::job::eviction::evict_jobs;
 use crate::job::lifecycle::{JOB_BATCH_MAX, fire_job_timers, notify_dependents, store_job};
+use crate::job::running_max::release_members;
 use crate::machine::transaction::Transaction;
 use crate::queue::bulk::continue_bulk_ops;
 use crate::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
+use crate::rules::RULES_SWEEPS;
 use crate::{Job, JobId, State, Subject};
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ pub(crate) fn settle_jobs(tx: &mut Transaction<'_>) {
     fire_job_timers(tx);
     notify_dependents(tx);
     continue_bulk_ops(tx);
+    release_members(tx);
     recheck_parked(tx);
     release_changed_users(tx);
     assign_ready(tx);
@@ -96,6 +99,9 @@ fn apply_job_placement(tx: &mut Transaction<'_>, job: &Job, placement: JobPlacem
     let event = match placement {
         JobPlacement::Start(node) => {
             consume_reservation(tx, &job, node);
+            if tx.state.rules() >= RULES_SWEEPS {
+                job.record_move(node);
+            }
             job.assign(node)
         }
         JobPlacement::Unplaceable(reason) => {

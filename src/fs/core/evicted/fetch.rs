@@ -19,7 +19,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOKUPS_MAX: usize = 4;
 
 /// The jobs as they are now, evicted or not, in any order. Only removed jobs are left out.
-pub(super) async fn jobs(server: &Server, ids: &[JobId]) -> Result<Vec<Job>, Refusal> {
+pub(crate) async fn jobs(server: &Server, ids: &[JobId]) -> Result<Vec<Job>, Refusal> {
     if server.engine().archive().is_some() {
         return local_jobs(server.engine(), ids.to_vec()).await;
     }

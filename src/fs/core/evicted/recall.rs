@@ -3,7 +3,7 @@
 use super::fetch::{self, BATCH_JOBS_MAX};
 use crate::core::handles::{self, OpenContext, name_refused_line};
 use crate::core::server::Server;
-use blixard_engine_state::{Command, JobId, JobVerb, Principal, Reply};
+use blixard_engine_state::{Command, JobId, Principal, Reply};
 use blixard_text::{Code, Refusal};
 
 /// A further attempt is needed only if the job is evicted, or runs again, between the read and the commit.
@@ -12,7 +12,7 @@ const ATTEMPTS_MAX: usize = 4;
 /// Like [`handles::submit`], for the verbs of a ctl file.
 pub(in crate::core) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let retried = lines.iter().find_map(|(_, command)| match command {
-        Command::Job { job, verb: JobVerb::Retry, .. } => Some(*job),
+        Command::Job { job, verb, .. } if verb.is_retry() => Some(*job),
         _ => None,
     });
     match retried {

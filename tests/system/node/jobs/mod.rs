@@ -116,6 +116,13 @@ fn job_transcript_passes_over_9p() {
     delete_jobs_and_assert_clean(&node);
 }
 
+#[test]
+fn sweeps_and_retries_work() {
+    let node = Node::qemu();
+    run_transcript(&node, "bash", "jobs/sweep.sh");
+    delete_jobs_and_assert_clean(&node);
+}
+
 /// Spawns the CLI with piped standard streams.
 fn spawn_cli(node: &Node, arguments: &[&str]) -> Child {
     Command::new(env!("CARGO_BIN_EXE_blixard"))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// Kills each process in the job's cgroup and waits for it, until the cgroup is empty. The namespace's init died with
 /// the shim, so they are all dying anyway; this establishes when they are gone. Fails on a timeout.
-pub(crate) async fn kill_cgroup(plan: &ShimPlan) -> Result<(), String> {
+pub(in crate::process) async fn kill_cgroup(plan: &ShimPlan) -> Result<(), String> {
     let killing = async {
         for dir in &plan.cgroups {
             let procs = dir.join("cgroup.procs");

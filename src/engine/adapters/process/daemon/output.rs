@@ -27,6 +27,11 @@ impl ShimOutputReader {
         ShimOutputReader { run_dir: run_dir.to_owned(), stream, file: None, complete: false }
     }
 
+    /// A reader for a directory that has no shim.
+    pub(crate) fn of_complete(dir: &Path, stream: OutputStream) -> ShimOutputReader {
+        ShimOutputReader { complete: true, ..ShimOutputReader::new(dir, stream) }
+    }
+
     async fn read_file(&mut self, offset: u64, count: usize) -> io::Result<Bytes> {
         let file = match &self.file {
             Some(file) => file.clone(),

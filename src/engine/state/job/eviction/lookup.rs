@@ -14,11 +14,18 @@ pub struct JobSummary {
     pub attempt: u64,
     /// Whether the last attempt has a result.
     pub has_exit: bool,
+    /// The size of the array whose parent it is, or 0.
+    pub member_count: u32,
     pub changed: HybridTime,
     pub changed_seq: u64,
 }
 
 impl JobSummary {
+    /// The ID of the array's member with this index. That member may have been deleted.
+    pub fn member(self, index: u32) -> Option<JobId> {
+        (index < self.member_count).then(|| JobId(self.id.0 + 1 + u64::from(index)))
+    }
+
     /// See [`Job::is_active`].
     pub fn is_active(self) -> bool {
         matches!(self.state, JobState::Assigned | JobState::Running)
@@ -28,14 +35,23 @@ impl JobSummary {
 impl Job {
     pub fn summary(&self) -> JobSummary {
         let Job { id, state, node, attempt, changed, changed_seq, .. } = *self;
-        JobSummary { id, state, node, attempt, has_exit: self.exit.is_some(), changed, changed_seq }
+        JobSummary {
+            id,
+            state,
+            node,
+            attempt,
+            has_exit: self.exit.is_some(),
+            member_count: self.member_count(),
+            changed,
+            changed_seq,
+        }
     }
 }
 
 impl EvictedJob {
-    fn summary(&self) -> JobSummary {
-        let EvictedJob { id, state, node, attempt, has_exit, changed, changed_seq, .. } = *self;
-        JobSummary { id, state, node, attempt, has_exit, changed, changed_seq }
+    pub fn summary(&self) -> JobSummary {
+        let EvictedJob { id, state, node, attempt, has_exit, member_count, changed, changed_seq, .. } = *self;
+        JobSummary { id, state, node, attempt, has_exit, member_count, changed, changed_seq }
     }
 }
 

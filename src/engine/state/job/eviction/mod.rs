@@ -29,6 +29,10 @@ impl Job {
         if !self.state.is_final() || self.runs.is_some() || self.is_dead_letter() {
             return false;
         }
+        // `retry dependents=yes` finds such a job by its `after=`, which a stub lacks.
+        if self.was_cancelled_by_dependency() {
+            return false;
+        }
         !self.state.may_be_retried() || (self.array.is_none() && (self.index.is_none() || recall::fits_in_array(self)))
     }
 }

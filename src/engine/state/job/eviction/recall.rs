@@ -36,7 +36,8 @@ fn pack_member(job: &Job) -> Option<Vec<u8>> {
 
 /// True if the member is small enough to be recalled together with all the others of its array.
 pub(super) fn fits_in_array(member: &Job) -> bool {
-    pack_member(member).is_some_and(|bytes| bytes.len() <= MEMBER_BYTES_MAX)
+    // A packed member has no field for its former nodes.
+    member.former_nodes.is_empty() && pack_member(member).is_some_and(|bytes| bytes.len() <= MEMBER_BYTES_MAX)
 }
 
 /// The refusal of a `retry` for which the job was not recalled, or not in its current version.

@@ -105,6 +105,9 @@ spec_struct! {
 pub struct JobExtras {
     pub process: ProcessSpec,
     pub egress: Vec<HostPattern>,
+    /// The most members of its array that run at once.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub running_max: Option<u32>,
 }
 
 shared_default!(JobExtras);
@@ -141,7 +144,7 @@ impl JobSpec {
         let variables = self.env.iter().flat_map(|(name, value)| [name, value]);
         let variables = variables.chain(self.secrets.iter().flat_map(|secret| [&secret.variable, &secret.name]));
         let labels = self.labels.iter().chain(&self.need);
-        let JobExtras { process, egress } = &*self.extras;
+        let JobExtras { process, egress, running_max: _ } = &*self.extras;
         let extras = process.entry_point.iter().chain([&process.user, &process.dir]);
         let extras = extras.chain(egress.iter().map(|host| &host.name));
         let texts: u64 =

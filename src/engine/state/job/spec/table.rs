@@ -12,7 +12,7 @@ use crate::attr_table::{Attribute, Given, Optional, Resolved, Storage, bind, row
 use crate::job::BACKOFF_MAX_MS;
 use crate::job::arrays::ARRAY_SIZE_RANGE;
 use crate::network::ALLOW_RULES_MAX;
-use crate::rules::{RULES_SHARING, RULES_VOLUME_LIFECYCLE};
+use crate::rules::{RULES_SHARING, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE};
 use crate::vm::constraints::{Labels, PRIORITY_MAX};
 use blixard_text::time::rfc3339;
 use serde_json::json;
@@ -89,7 +89,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row(
         "output",
         fixed!(output_bytes, Size { range: 1 << 10..=16 << 30, unit: 1 }),
-        "how much of each of out and err is kept",
+        "how much of each of out and err is kept, for each attempt",
     ),
     row("network", fixed!(network, YesNo), "whether it may use its node's network"),
     row(
@@ -184,6 +184,14 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
         "in place of network=yes: reach only this name, or *.NAME",
     )
     .since(RULES_VOLUME_LIFECYCLE),
+    row(
+        "running-max",
+        fixed!(extras.running_max, Optional(Number(ARRAY_SIZE_RANGE))),
+        "with count=, the most members that run at once",
+    )
+    .json_key("running_max")
+    .since(RULES_SWEEPS)
+    .default_text("no limit"),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },

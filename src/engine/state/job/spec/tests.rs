@@ -40,7 +40,7 @@ fn every_row_round_trips() {
 fn bounds_are_enforced() {
     TABLE.assert_bounds_are_enforced();
     request("cmd=true").spec.check().unwrap();
-    for line in ["", "cmd=true env=1A=2", "cmd=true env=BLIXARD_JOB=1", "cmd=true count=2 in=open"] {
+    for line in ["", "cmd=true env=1A=2", "cmd=true env=BLIXARD_JOB=1", "cmd=true count=2 running-max=0"] {
         assert!(request(line).spec.check().is_err(), "{line}");
     }
 }
