@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, user};
 use super::jobs::{cluster, ended, job_spec, job_verb};
 use blixard::engine::state::JobState::{Assigned, Cancelled, Pending};
-use blixard::engine::state::{Command, ExitKind, JobId, JobSpec, JobVerb};
+use blixard::engine::state::{Command, ExitKind, InputMode, JobId, JobSpec, JobVerb};
 use blixard::text::Code;
 
 fn after(jobs: &[u64]) -> JobSpec {
@@ -64,4 +64,16 @@ fn dependents_can_follow_a_plain_retry() {
     cluster.submit_ok(user("ann"), retry(first));
     assert_eq!(cluster.job_state(second), Assigned);
     assert_eq!(cluster.submit_err(user("ann"), retry(first)).0, Code::Busy);
+}
+
+#[test]
+fn a_dependent_without_its_files_is_not_revived() {
+    let mut cluster = cluster();
+    let first = cluster.create_job(job_spec());
+    exit(&mut cluster, first, 1);
+    let late = cluster.create_job(JobSpec { input: InputMode::Files, count: Some(2), ..after(&[first]) });
+    let (code, message) = cluster.submit_err(user("ann"), retry(first));
+    assert!(code == Code::Busy && message.contains(&format!("job {late} ")), "{message}");
+    cluster.submit_ok(user("ann"), job_verb(late, JobVerb::Delete));
+    cluster.submit_ok(user("ann"), retry(first));
 }

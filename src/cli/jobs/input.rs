@@ -3,7 +3,9 @@
 use super::{cancel_one, read_job};
 use crate::pack::{self, Holes};
 use blixard_client::Cluster;
+use blixard_client::view::JobState;
 use blixard_command::failure::{Failure, at};
+use blixard_command::output::warn;
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -86,10 +88,14 @@ pub(super) async fn feed_or_cancel(client: &Cluster, job: &str, source: InputSou
         Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::Busy.errno() => {
             // Either the job has ended without the rest, or another client has closed its input.
             if is_input_complete(client, job).await? {
-                Err(Failure::InputMismatch { job: job.to_owned() })
-            } else {
-                Ok(())
+                return Err(Failure::InputMismatch { job: job.to_owned() });
             }
+            if read_job(client, job).await?.state == JobState::Cancelled {
+                warn(format!(
+                    "job {job} was cancelled before it had all its input; submit a new job instead of retrying it"
+                ));
+            }
+            Ok(())
         }
         Err(failure) => {
             cancel_one(client, job).await?;

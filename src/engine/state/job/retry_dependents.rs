@@ -5,7 +5,7 @@ use super::arrays::retry_array;
 use super::lifecycle::{apply_job_change, charge_job_changes};
 use super::retry::retry_job;
 use crate::machine::transaction::Transaction;
-use crate::{Job, JobId, JobState, JobStopReason, Reply};
+use crate::{InputMode, Job, JobId, JobState, JobStopReason, Reply};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ fn retry_dependents(tx: &mut Transaction<'_>, root: &Job) -> Result<usize, Refus
         if !job.spec.after.iter().any(|id| revived.contains(id)) || !may_revive(tx, &job) {
             continue;
         }
+        check_has_files(tx, &job)?;
         charge_job_changes(tx, job.spec.after.len())?;
         let mut job = Job::clone(&job);
         let change = retry_job(tx, &mut job)?;
@@ -47,6 +48,19 @@ fn retry_dependents(tx: &mut Transaction<'_>, root: &Job) -> Result<usize, Refus
         count += 1;
     }
     Ok(count)
+}
+
+/// A job that was cancelled during the upload of its files would wait for the rest for ever.
+fn check_has_files(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
+    let holder = job.input_holder();
+    let is_incomplete = tx.state.jobs.input(holder).is_some_and(|input| !input.is_closed());
+    if job.spec.input == InputMode::Files && is_incomplete {
+        return Err(Refusal::busy(format!(
+            "job {holder} cannot be retried (busy): it was cancelled before its files had arrived; delete it, retry \
+             again, and then submit it anew"
+        )));
+    }
+    Ok(())
 }
 
 fn may_revive(tx: &Transaction<'_>, job: &Job) -> bool {
