@@ -28,6 +28,7 @@ pub(crate) struct Link(RefCell<Cluster>);
 
 impl Link {
     pub(crate) fn new(client: &Cluster) -> Link {
+        client.ninep().start_watchdog();
         Link(RefCell::new(client.clone()))
     }
 
@@ -74,6 +75,7 @@ async fn reconnect() -> Option<Cluster> {
     while Instant::now() < deadline {
         sleep(RECONNECT_DELAY).await;
         if let Ok(client) = nodes.connect(options).await {
+            client.start_watchdog();
             client.catch_up().await;
             return Some(client.into());
         }
