@@ -31,6 +31,10 @@ $ qemu-img create -q -f qcow2 $SCRATCH/disk 1M; echo name=up sha256=$(sha256sum 
 $ { cat $SCRATCH/disk >> images/up/data; } 3< images/up/data; cat images/up/wait
 ready
 
+# A file without a size has no end to seek to. GNU tail 9.11 would print nothing.
+$ python3 -c 'open("sync", "rb", 0).seek(0, 2)' 2>&1 | tail -n 1
+OSError: [Errno 29] Illegal seek
+
 # Each open keeps its own contents.
 $ { echo set note=later > vms/web/ctl; busybox cat vms/web/spec - <&3; } 3< vms/web/spec | grep -c note=later
 1

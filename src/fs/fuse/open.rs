@@ -4,13 +4,17 @@ use super::chunked_text::ChunkedText;
 use super::document::Document;
 use super::files::OpenFile;
 use super::mountable::Mountable;
+use super::page_cache::Extent;
 use super::poll::PollableFile;
 use super::program::Program;
 use super::seekable::SeekableStream;
 use super::short_stream::{Reader, Samples};
 use super::sizes::{FullReads, MeasuredStream};
 use blixard_api::document::takes_document;
-use blixard_fs_tree::{BlockingKind, OpenMode, OpenedFile, Sizing, is_replaced_at_close, joins_chunks};
+use blixard_fs_tree::{
+    BlockingKind, COMPLETE_OFFSET, COMPLETE_REPLY, Completion, OpenMode, OpenedFile, Sizing, is_replaced_at_close,
+    joins_chunks,
+};
 use fuser::{FopenFlags, OpenFlags};
 use rustix::fs::OFlags;
 use std::sync::Arc;
@@ -64,6 +68,32 @@ impl OpenPlan {
             program,
             writes_chunks,
             writes_document,
+        }
+    }
+
+    /// Opens the file in the tree. The output of a job that has ended does not block, so it becomes an ordinary file.
+    pub(super) fn open(mut self, mounted: &dyn Mountable) -> Completion<(OpenPlan, OpenedFile)> {
+        let opening = mounted.open(self.reader.uid, self.reader.inode, self.mode);
+        let is_job_output = self.blocking.is_some() && self.sizing == Some(Sizing::Growing);
+        if !is_job_output {
+            return opening.map(|opened| (self, opened));
+        }
+        Completion::Later(Box::pin(async move {
+            let opened = opening.resolve().await?;
+            let reply = opened.handle.read(COMPLETE_OFFSET, size_of::<u64>()).resolve().await;
+            if reply.is_ok_and(|reply| reply == COMPLETE_REPLY) {
+                self.blocking = None;
+            }
+            Ok((self, opened))
+        }))
+    }
+
+    pub(super) fn extent(&self, opened: &OpenedFile) -> Extent {
+        match self.sizing {
+            Some(Sizing::Long) => Extent::Endless,
+            Some(_) if self.can_seek() => Extent::Sized,
+            _ if opened.stream => Extent::Endless,
+            _ => Extent::Sized,
         }
     }
 

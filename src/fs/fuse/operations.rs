@@ -7,7 +7,7 @@ use super::blocked::BlockedRequests;
 use super::files::{FileTable, OpenFile};
 use super::mountable::{Attributes, Mountable, ReaddirBuffer};
 use super::open::{KernelFile, OpenPlan, open_mode};
-use super::page_cache::{Extent, OpenId, PageCache};
+use super::page_cache::{OpenId, PageCache};
 use super::program::is_removing;
 use super::reply::{Reply, RequestKind, Responder, uid};
 use super::short_stream::{Reader, Samples};
@@ -139,10 +139,20 @@ impl FuseFrontend {
         self.mounted.truncate(uid, inode, size)
     }
 
-    /// A page stays locked during its read, so a file that waits for events must never fill one.
-    fn may_fill_cache(&self, request: &Request, open: OpenId, file: &OpenFile) -> bool {
+    fn read_for_cache(&self, request: &Request, open: OpenId, offset: u64, size: u32, reply: ReplyData) {
         let name = self.mounted.name(uid(request), open.inode).unwrap_or_default();
-        matches!(file, OpenFile::Finite(_)) && self.cache.admits_read(open, request.pid(), &name)
+        if !self.cache.admits_read(open, request.pid(), &name) {
+            return reply.error(Errno::EINVAL);
+        }
+        let read = match (self.measured.get(open.inode, open.fh), self.files.get(open.fh)) {
+            (Some(stream), _) if stream.is_growing() => {
+                Completion::Later(Box::pin(async move { stream.read_existing(offset, size as usize).await }))
+            }
+            (_, Some(OpenFile::Finite(handle))) => handle.read(offset, size as usize),
+            // A page stays locked during its read, which must therefore not wait for an event.
+            _ => return reply.error(Errno::EINVAL),
+        };
+        self.responder.respond(request, RequestKind::Read, read, reply, |reply, data| reply.data(&data));
     }
 
     fn remove(&self, request: &Request, parent: INodeNo, name: &OsStr, is_directory: bool, reply: ReplyEmpty) {
@@ -200,6 +210,10 @@ impl Filesystem for FuseFrontend {
     fn getattr(&self, request: &Request, inode: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
         contain(|| {
             let (uid, inode) = (uid(request), inode.0);
+            // Told that the end is at 0, `tail` would print nothing. After an error, it reads the file.
+            if fh.is_some_and(|fh| self.cache.is_unread_stream(OpenId { inode, fh: fh.0 })) {
+                return reply.error(Errno::ESPIPE);
+            }
             let open = match fh {
                 Some(fh) => self.measured.get(inode, fh.0),
                 None => self.measured.of_caller(inode, uid, request.pid()),
@@ -288,19 +302,18 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let uid = uid(request);
             let plan = OpenPlan::new(&*self.mounted, uid, request.pid(), inode.0, flags);
-            let opened = self.mounted.open(uid, inode.0, plan.mode);
             let writers = plan.watches_writer.then(|| self.writers.clone());
             let pid = request.pid();
+            let opened = plan.open(&*self.mounted);
             let (samples, cache, unwritten) = (self.samples.clone(), self.cache.clone(), self.unwritten.clone());
             let (files, streams, runtime) = (self.files.clone(), self.measured.clone(), self.responder.runtime.clone());
-            self.responder.respond(request, RequestKind::Query, opened, reply, move |reply, opened| {
-                let (mode, is_stream) = (plan.mode, opened.stream);
+            self.responder.respond(request, RequestKind::Query, opened, reply, move |reply, (plan, opened)| {
+                let (mode, extent) = (plan.mode, plan.extent(&opened));
                 let KernelFile { file, flags, measured } = plan.finish(opened, &samples, runtime);
                 let Some(fh) = files.insert(uid, file) else { return reply.error(Errno::ENFILE) };
                 let open = OpenId { inode: inode.0, fh };
                 if mode.read {
-                    let has_end = !is_stream || measured.is_some() && !flags.contains(FopenFlags::FOPEN_STREAM);
-                    cache.add_reader(open, pid, if has_end { Extent::Sized } else { Extent::Endless });
+                    cache.add_reader(open, pid, extent, mode);
                 }
                 if mode.write {
                     unwritten.insert(Reader { uid, pid, inode: inode.0 }, fh, mode);
@@ -331,9 +344,8 @@ impl Filesystem for FuseFrontend {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
             let open = OpenId { inode: inode.0, fh: fh.0 };
             // Only a direct read names a lock owner.
-            let is_for_cache = owner.is_none();
-            if is_for_cache && !self.may_fill_cache(request, open, &file) {
-                return reply.error(Errno::EINVAL);
+            if owner.is_none() {
+                return self.read_for_cache(request, open, offset, size, reply);
             }
             let measured = self.measured.get(inode.0, fh.0);
             let is_measured = measured.is_some();
@@ -343,7 +355,7 @@ impl Filesystem for FuseFrontend {
             };
             let cache = self.cache.clone();
             self.responder.respond(request, RequestKind::Read, read, reply, move |reply, data| {
-                if is_for_cache || data.is_empty() {
+                if data.is_empty() {
                     return reply.data(&data);
                 }
                 let end = offset.saturating_add(data.len() as u64);

@@ -73,6 +73,8 @@ struct OpenReader {
     /// The thread that has opened the file.
     thread: u32,
     extent: Extent,
+    /// It has not read yet, and cannot write.
+    is_unused: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -162,12 +164,20 @@ impl PageCache {
         }
     }
 
-    pub(super) fn add_reader(&self, open: OpenId, thread: u32, extent: Extent) {
+    pub(super) fn add_reader(&self, open: OpenId, thread: u32, extent: Extent, mode: OpenMode) {
         let mut inodes = self.inodes.lock();
         let inode = inodes.entry(open.inode).or_default();
-        inode.readers.insert(open.fh, OpenReader { thread, extent });
+        inode.readers.insert(open.fh, OpenReader { thread, extent, is_unused: !mode.write });
         inode.advance(open.fh, 0, true);
         inode.needed = inode.needed.max(1);
+    }
+
+    /// Whether a seek to the end would skip a file that has no size. Python seeks there to append, and Java after a
+    /// read, and neither is harmed by the answer 0.
+    pub(super) fn is_unread_stream(&self, open: OpenId) -> bool {
+        let inodes = self.inodes.lock();
+        let reader = inodes.get(&open.inode).and_then(|inode| inode.readers.get(&open.fh));
+        matches!(reader, Some(OpenReader { extent: Extent::Endless, is_unused: true, .. }))
     }
 
     /// Whether a read for the page cache may be served. mmap(2), which git uses, has no fallback.
@@ -192,6 +202,7 @@ impl PageCache {
         let mut inodes = self.inodes.lock();
         let inode = inodes.entry(open.inode).or_default();
         inode.end_shrink(open.fh);
+        inode.readers.entry(open.fh).and_modify(|reader| reader.is_unused = false);
         let needed_before = inode.needed;
         inode.advance(open.fh, end, may_have_more);
         // A busy reader would otherwise move the end that another program is seeking to.

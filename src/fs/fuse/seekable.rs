@@ -1,8 +1,8 @@
 //! Presents a stream as a seekable file, for programs that seek on every regular file: Python's `r+` mode requires it,
 //! and `head` and the shell's `read` seek back over what they have not used.
 //!
-//! A growing stream whose size the program has asked for is read at true offsets. Any other can be rewound over the
-//! data just read, and skipped forward. After a write, which resets the stream's cursor, any offset continues there.
+//! A growing stream is read at true offsets. Any other can be rewound over the data just read, and skipped forward.
+//! After a write, which resets the stream's cursor, any offset continues there.
 
 use super::mountable::BLOCK_BYTES;
 use super::sizes::MeasuredStream;
@@ -11,7 +11,7 @@ use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 /// The most data kept for rewinding: one read.
 const WINDOW_BYTES_MAX: usize = BLOCK_BYTES as usize;
@@ -21,6 +21,8 @@ pub(super) struct SeekableStream(Arc<Shared>);
 struct Shared {
     handle: Arc<dyn Handle>,
     growing: Option<Arc<MeasuredStream>>,
+    /// `None` if the stream is on an older node, which cannot measure it.
+    first_size: OnceCell<Option<u64>>,
     /// There has been a write since the last read.
     written: AtomicBool,
     window: Mutex<Window>,
@@ -35,22 +37,23 @@ struct Window {
 
 impl SeekableStream {
     pub(super) fn new(handle: Arc<dyn Handle>, growing: Option<Arc<MeasuredStream>>) -> SeekableStream {
-        SeekableStream(Arc::new(Shared { handle, growing, written: AtomicBool::new(false), window: Mutex::default() }))
+        SeekableStream(Arc::new(Shared {
+            handle,
+            growing,
+            first_size: OnceCell::new(),
+            written: AtomicBool::new(false),
+            window: Mutex::default(),
+        }))
     }
 }
 
 impl Shared {
-    /// Fills the read up to `size`, because `tail` takes a short read for the end of the file.
-    async fn read_at(&self, offset: u64, count: usize, size: u64) -> Result<Bytes, Refusal> {
-        let mut data = Vec::new();
-        loop {
-            let request = StreamRequest::At(offset + data.len() as u64);
-            let part = self.handle.read(request.encode(), count - data.len()).resolve().await?;
-            data.extend_from_slice(&part);
-            if part.is_empty() || data.len() >= count || offset + data.len() as u64 >= size {
-                return Ok(data.into());
-            }
+    async fn size_of(&self, growing: &MeasuredStream) -> Option<u64> {
+        if let Some(size) = growing.reported_size() {
+            return Some(size);
         }
+        // Node calls fstat(2) from another thread, which cannot be matched to this open, and stops at a short read.
+        *self.first_size.get_or_init(|| async { StreamRequest::Size.measure(&*self.handle).await.ok() }).await
     }
 
     async fn read_in_order(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
@@ -82,10 +85,12 @@ impl Handle for SeekableStream {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let stream = self.0.clone();
         Completion::Later(Box::pin(async move {
-            match stream.growing.as_ref().and_then(|growing| growing.reported_size()) {
-                Some(size) => stream.read_at(offset, count, size).await,
-                None => stream.read_in_order(offset, count).await,
+            if let Some(growing) = &stream.growing
+                && let Some(size) = stream.size_of(growing).await
+            {
+                return growing.read_at(offset, count, size).await;
             }
+            stream.read_in_order(offset, count).await
         }))
     }
 

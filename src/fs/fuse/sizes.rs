@@ -32,6 +32,8 @@ pub(super) struct MeasuredStream {
     last: Mutex<Option<(u64, Duration)>>,
     /// Why it could not be measured. Reads report that, because rsync gives up altogether if an fstat fails.
     failure: Mutex<Option<Refusal>>,
+    /// The kernel reads several pages of a mapping at once, and a stream takes one read at a time.
+    turn: tokio::sync::Mutex<()>,
     /// It stays charged to its user's quota.
     _opened: Arc<dyn Handle>,
 }
@@ -45,7 +47,16 @@ impl MeasuredStream {
             _ => opened.clone(),
         };
         let Reader { uid, pid, .. } = reader;
-        MeasuredStream { handle, sizing, uid, pid, last: Mutex::default(), failure: Mutex::default(), _opened: opened }
+        MeasuredStream {
+            handle,
+            sizing,
+            uid,
+            pid,
+            last: Mutex::default(),
+            failure: Mutex::default(),
+            turn: Default::default(),
+            _opened: opened,
+        }
     }
 
     pub(super) fn failure(&self) -> Option<Refusal> {
@@ -61,13 +72,42 @@ impl MeasuredStream {
         self.last().map(|(size, _)| size)
     }
 
+    pub(super) fn is_growing(&self) -> bool {
+        self.sizing == Sizing::Growing
+    }
+
+    /// Reads a growing stream. Fills the read up to `size`, because `tail` takes a short read for the end of the file.
+    pub(super) async fn read_at(&self, offset: u64, count: usize, size: u64) -> Result<Bytes, Refusal> {
+        let mut data = Vec::new();
+        loop {
+            let request = StreamRequest::At(offset + data.len() as u64);
+            let part = self.handle.read(request.encode(), count - data.len()).resolve().await?;
+            data.extend_from_slice(&part);
+            if part.is_empty() || data.len() >= count || offset + data.len() as u64 >= size {
+                return Ok(data.into());
+            }
+        }
+    }
+
+    /// Like `read_at`, but never waits for the stream to grow.
+    pub(super) async fn read_existing(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+        let _turn = self.turn.lock().await;
+        let size = StreamRequest::Size.measure(&*self.handle).await?;
+        if offset < size { self.read_at(offset, count, size).await } else { Ok(Bytes::new()) }
+    }
+
     /// Completes the attributes with the exact size.
     pub(super) async fn measure(&self, attributes: Attributes) -> Attributes {
         let size = match StreamRequest::Size.measure(&*self.handle).await {
             Err(refusal) if refusal.code == Code::Unsupported => return attributes,
             measured => {
                 *self.failure.lock() = measured.clone().err();
-                measured.unwrap_or(self.reported_size().unwrap_or(UNKNOWN_BYTES))
+                match (measured, self.reported_size()) {
+                    (Ok(size), _) => size,
+                    // `tail -f` reads, and so learns of the failure, only if the size changes.
+                    (Err(_), Some(last)) => last + 1,
+                    (Err(_), None) => UNKNOWN_BYTES,
+                }
             }
         };
         let mut last = self.last();
@@ -101,13 +141,18 @@ impl FullReads {
 }
 
 impl Handle for FullReads {
-    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let (handle, progress) = (self.handle.clone(), self.progress.clone());
         let size = self.measured.as_ref().map_or(u64::MAX, |stream| stream.reported_size().unwrap_or(0));
         Completion::Later(Box::pin(async move {
             let mut progress = progress.lock().await;
             if let Some(failure) = &progress.failure {
                 return Err(failure.clone());
+            }
+            // read(2) has no offset here. The reads for a mapping do, and may arrive in any order.
+            let delivered = progress.fetched - progress.pending.len() as u64;
+            if offset != 0 && offset != delivered {
+                return Err(Refusal::invalid("invalid offset: this file can only be read in order"));
             }
             while progress.pending.len() < count && (progress.pending.is_empty() || progress.fetched < size) {
                 let wanted = count - progress.pending.len();

@@ -76,6 +76,10 @@ impl Output for AttemptOutput {
 
     async fn size(&self, request: StreamRequest) -> Result<u64, Refusal> {
         match self.source(true).await? {
+            // `tail -f` would watch this size for ever.
+            Some((attempt, _)) if self.wanted == Wanted::Last && self.job().is_ok_and(|job| job.attempt > *attempt) => {
+                Err(retried(self.id(), *attempt, self.which))
+            }
             None | Some((_, Source::Empty)) => Ok(0),
             Some((_, Source::Remote(handle))) => request.measure(&**handle).await,
             // A blocked read may have this open's reader.

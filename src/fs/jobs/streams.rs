@@ -9,7 +9,9 @@ use crate::core::streams;
 use crate::core::table::RequestContext;
 use blixard_engine_adapters::OutputStream;
 use blixard_engine_state::JobId;
-use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest, gone};
+use blixard_fs_tree::{
+    AUTH_BY_NODE, COMPLETE_OFFSET, COMPLETE_REPLY, Completion, Handle, OpenMode, StreamRequest, gone,
+};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -51,6 +53,11 @@ impl<O: Output> Handle for OutputHandle<O> {
         // The empty result would pass for the end of the output.
         if count == 0 {
             return Completion::Now(Ok(Bytes::new()));
+        }
+        if offset == COMPLETE_OFFSET {
+            let open = self.0.context();
+            let has_ended = open.server.state().jobs.state_of(JobId(open.object)).is_some_and(|state| state.is_final());
+            return Completion::Now(Ok(if has_ended { COMPLETE_REPLY.into() } else { Bytes::new() }));
         }
         let (output, request) = (self.0.clone(), StreamRequest::decode(offset));
         Completion::Later(Box::pin(async move {

@@ -20,8 +20,8 @@ const PREFETCH_BYTES: u32 = 8 * 1024;
 /// The read timeout for files that are not streams.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The streams that wait and then give one line, which any node can give.
-const REPEATABLE: [&str; 3] = ["wait", "ready", "sync"];
+/// The streams that wait before their first byte, and that any node can serve.
+const REPEATABLE: [&str; 4] = ["wait", "ready", "sync", "get"];
 /// The streams that are still of use after a gap.
 const LIVE: [&str; 2] = ["events", "console"];
 
@@ -192,7 +192,7 @@ impl RemoteFile {
         if self.stream {
             return match StreamRequest::decode(offset) {
                 StreamRequest::Next => self.read_next(count).await,
-                request => self.query(request, count).await,
+                _ => self.query(offset, count).await,
             };
         }
         let read = |session: Arc<RemoteSession>| async move {
@@ -206,9 +206,9 @@ impl RemoteFile {
     }
 
     /// Passes on a request that does not use the cursor. Its answer would mean nothing for a reopened file.
-    async fn query(&self, request: StreamRequest, count: u32) -> Result<Bytes, Refusal> {
+    async fn query(&self, offset: u64, count: u32) -> Result<Bytes, Refusal> {
         let session = self.shared.link.session().await?;
-        let data = self.file_on(&session).ok_or_else(gap_error)?.read_some(request.encode(), count, None).await;
+        let data = self.file_on(&session).ok_or_else(gap_error)?.read_some(offset, count, None).await;
         data.map_err(|error| RemoteError::Client(error).into_refusal(RequestEffect::ReadOnly))
     }
 
@@ -243,7 +243,7 @@ impl RemoteFile {
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
         let session = self.shared.link.session().await?;
         if self.is_named(&REPEATABLE) && !self.was_read.load(Ordering::SeqCst) {
-            return self.await_line(count).await;
+            return self.await_first_part(count).await;
         }
         if self.unreported_gap.swap(false, Ordering::SeqCst) {
             return Err(gap_error());
@@ -278,7 +278,7 @@ impl RemoteFile {
 
     /// Asks again on each new connection, as after the loss of a node. A guest that saves its memory is frozen in this
     /// read, and each of its forks wakes here.
-    async fn await_line(&self, count: u32) -> Result<Bytes, Refusal> {
+    async fn await_first_part(&self, count: u32) -> Result<Bytes, Refusal> {
         let mut session = self.shared.link.session().await?;
         loop {
             let read = async {
@@ -291,9 +291,9 @@ impl RemoteFile {
             match read.await {
                 Err(error) if error.is_connection_loss() => session = self.shared.link.next_session(&session).await?,
                 Err(error) => return Err(error.into_refusal(RequestEffect::ReadOnly)),
-                Ok(line) => {
+                Ok(part) => {
                     self.was_read.store(true, Ordering::SeqCst);
-                    return Ok(line);
+                    return Ok(part);
                 }
             }
         }

@@ -285,7 +285,7 @@ impl Sizing {
         match name {
             "log" | "out" | "err" => Some(Sizing::Growing),
             "backup" | "disk" | "data" => Some(Sizing::Generated),
-            "export" | "tokens" | "efivars" | "tpm" => Some(Sizing::Short),
+            "export" | "tokens" | "efivars" | "tpm" | "timed-log" | "last-output" => Some(Sizing::Short),
             "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" | "requests" => {
                 Some(Sizing::Sample)
             }
@@ -294,6 +294,11 @@ impl Sizing {
         }
     }
 }
+
+/// A read at this offset asks whether a job's output has ended, and gets [`COMPLETE_REPLY`] if so. Other
+/// [`Sizing::Growing`] streams and older nodes take it for a [`StreamRequest::SizeEstimate`].
+pub const COMPLETE_OFFSET: u64 = (0xB3 << 56) | 1;
+pub const COMPLETE_REPLY: &[u8] = b"yes";
 
 /// The meaning of a read of a stream that has a [`Sizing`]. It is encoded in the top byte of the offset, so it passes
 /// through 9P and forwarding, and no file offset can be mistaken for it.

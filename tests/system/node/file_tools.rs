@@ -253,6 +253,30 @@ done
 }
 
 #[test]
+fn the_output_of_an_ended_job_is_an_ordinary_file() {
+    on_both_mounts(
+        &Node::qemu(),
+        r#"
+job=$(blixard run 'seq 30000' count=2); blixard wait $job; out=jobs/$job/out
+{ seq 30000; seq 30000; } > $T/copy
+cmp -s $out $T/copy
+same $(tail -c 6 $out) 30000
+same $(git hash-object $out) $(git hash-object $T/copy)
+# Node takes a short read for the end of the file.
+dd bs=1M count=1 status=none < $out | cmp - $T/copy
+running=$(blixard run 'seq 30000; seq 30000; sleep 1000')
+until_true "test \$(stat -c %s jobs/$running/out) = $(stat -c %s $T/copy)"
+same $(git hash-object jobs/$running/out) $(git hash-object $T/copy)
+tail -s 0.1 -f jobs/$running/out &> $T/followed &
+until_true "grep -q 30000 $T/followed"
+blixard cancel $running; cat jobs/$running/wait; echo retry > jobs/$running/ctl
+until_true "grep -q 'Stale file handle' $T/followed"
+blixard cancel $running; cat jobs/$running/wait
+"#,
+    );
+}
+
+#[test]
 fn recursive_copies_end() {
     on_both_mounts(
         &Node::qemu(),
@@ -270,7 +294,7 @@ cp -r jobs/$job $T/job
 same $(cat $T/job/out) on
 cp -rL jobs/$job $T/followed
 same $(cat $T/followed/out) on
-same "$(grep -rx on jobs/$job)" jobs/$job/out:on
+same "$(grep -rx --exclude-dir=attempts on jobs/$job)" jobs/$job/out:on
 tar cf $T/all.tar vms/$vm jobs/$job
 same $(tar xOf $T/all.tar jobs/$job/out) on
 cp jobs/$job/wait $T/wait &
