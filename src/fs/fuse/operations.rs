@@ -312,11 +312,12 @@ impl Filesystem for FuseFrontend {
                 let KernelFile { file, flags, measured } = plan.finish(opened, &samples, runtime);
                 let Some(fh) = files.insert(uid, file) else { return reply.error(Errno::ENFILE) };
                 let open = OpenId { inode: inode.0, fh };
+                let opener = Reader { uid, pid, inode: inode.0 };
                 if mode.read {
-                    cache.add_reader(open, pid, extent, mode);
+                    cache.add_reader(open, opener, extent, mode);
                 }
                 if mode.write {
-                    unwritten.insert(Reader { uid, pid, inode: inode.0 }, fh, mode);
+                    unwritten.insert(opener, fh, mode);
                 }
                 if let Some(measured) = measured {
                     streams.insert(inode.0, fh, measured);

@@ -14,6 +14,7 @@
 //! lseek(2) with SEEK_END uses the cached size. For a file that has a size, it is raised no further than necessary.
 
 use super::mountable::{Attributes, PAGE_BYTES};
+use super::short_stream::Reader;
 use blixard_fs_tree::OpenMode;
 use fuser::{FileType, INodeNo, Notifier};
 use parking_lot::Mutex;
@@ -70,8 +71,7 @@ struct Inode {
 }
 
 struct OpenReader {
-    /// The thread that has opened the file.
-    thread: u32,
+    opener: Reader,
     extent: Extent,
     /// It has not read yet, and cannot write.
     is_unused: bool,
@@ -164,10 +164,10 @@ impl PageCache {
         }
     }
 
-    pub(super) fn add_reader(&self, open: OpenId, thread: u32, extent: Extent, mode: OpenMode) {
+    pub(super) fn add_reader(&self, open: OpenId, opener: Reader, extent: Extent, mode: OpenMode) {
         let mut inodes = self.inodes.lock();
         let inode = inodes.entry(open.inode).or_default();
-        inode.readers.insert(open.fh, OpenReader { thread, extent, is_unused: !mode.write });
+        inode.readers.insert(open.fh, OpenReader { opener, extent, is_unused: !mode.write });
         inode.advance(open.fh, 0, true);
         inode.needed = inode.needed.max(1);
     }
@@ -187,10 +187,14 @@ impl PageCache {
         }
         let mut inodes = self.inodes.lock();
         let Some(inode) = inodes.get_mut(&open.inode) else { return false };
+        let Some(&OpenReader { opener, .. }) = inode.readers.get(&open.fh) else { return false };
         // Another program's splice would get these pages. That is no concern for a later open, which drops them.
-        let opener = inode.readers.get(&open.fh).map(|reader| reader.thread);
-        if inode.readers.values().any(|other| Some(other.thread) != opener) {
-            return false;
+        for other in inode.readers.values() {
+            let is_other_user = other.opener.uid != opener.uid;
+            let may_splice = other.opener.pid != opener.pid && other.is_unused;
+            if is_other_user || may_splice {
+                return false;
+            }
         }
         // The kernel takes a short read for the file's size.
         inode.begin_shrink(open.fh);

@@ -266,9 +266,9 @@ same $(git hash-object $out) $(git hash-object $T/copy)
 dd bs=1M count=1 status=none < $out | cmp - $T/copy
 running=$(blixard run 'seq 30000; seq 30000; sleep 1000')
 until_true "test \$(stat -c %s jobs/$running/out) = $(stat -c %s $T/copy)"
-same $(git hash-object jobs/$running/out) $(git hash-object $T/copy)
 tail -s 0.1 -f jobs/$running/out &> $T/followed &
 until_true "grep -q 30000 $T/followed"
+same $(git hash-object jobs/$running/out) $(git hash-object $T/copy)
 blixard cancel $running; cat jobs/$running/wait; echo retry > jobs/$running/ctl
 until_true "grep -q 'Stale file handle' $T/followed"
 blixard cancel $running; cat jobs/$running/wait
