@@ -41,7 +41,7 @@ fn the_history_is_queried_through_every_frontend() {
     for (script, expected) in [
         ("blixard sql 'select nme from jobs'; echo $?", "1\nblixard: invalid query: no such column: nme"),
         ("get /tree/history/query -d 'pragma user_version'", "history/schema is allowed\n400\n"),
-        ("echo 'select 1' > history/query; tail -n 1 err", "exec 3<>history/query"),
+        ("echo 'select 1' > history/query; tail -n 1 err", "} 3<> history/query"),
         ("printf 'select 1 %70000s' | blixard sql -", "the query exceeds 64 KiB"),
     ] {
         let output = run(&node, &ann, script);

@@ -62,7 +62,13 @@ fn markers_for(node: &Node, uid: u32) -> BTreeSet<String> {
 fn markers_are_found_only_where_the_rules_allow() {
     let node = planted();
     let specs = [1, 3, 4, 5, 6].into_iter().flat_map(|id| ["spec", "json"].map(|file| format!("jobs/{id}/{file}:env")));
-    let others = ["jobs/json:env", "jobs/7/in:input", "jobs/1/out:input", "vms/1/userdata:userdata"];
+    let others = [
+        "jobs/json:env",
+        "jobs/7/in:input",
+        "jobs/1/out:input",
+        "jobs/1/attempts/1/out:input",
+        "vms/1/userdata:userdata",
+    ];
     let owners: BTreeSet<String> = specs.chain(others.map(str::to_owned)).collect();
     let with_log: BTreeSet<String> =
         owners.iter().cloned().chain(["log:env", "log:deleted"].map(str::to_owned)).collect();
