@@ -41,7 +41,7 @@ impl State {
         new.volumes.restore(&mut new.operations, Moment { seq, now, has_volumes: true });
         let underlay = new.nodes.underlay();
         new.ipam.follow(&underlay, now, seq)?;
-        new.jobs.restore(&mut new.queues, seq, now);
+        new.jobs.restore(&mut new.queues, seq, now, self.rules());
         let nodes: Vec<_> = new.nodes.iter().map(|node| node.id).collect();
         new.jobs.restore_stored_inputs(&self.jobs, &nodes);
         new.queues.cancel_bulk_ops();

@@ -1,6 +1,6 @@
 //! Reads one stream of one attempt of a job, from this node or from the node where the attempt ran.
 
-use super::output::{Output, await_state, shutting_down};
+use super::output::{Output, await_state, not_restored, shutting_down};
 use crate::core::evicted::fetch;
 use crate::core::exclusive::Checkout;
 use crate::core::handles::OpenContext;
@@ -151,6 +151,7 @@ impl AttemptOutput {
             _ => (job.attempt, job.node),
         };
         let source = match node {
+            None if job.has_exit && job.state.is_final() => return Err(not_restored(job.id)),
             None => Source::Empty,
             Some(node) if node != self.open.server.node() => Source::Remote(self.open_remote(node, attempt)?),
             Some(_) => match self.open_local(attempt).await? {

@@ -1,7 +1,7 @@
 //! `jobs/ID/get`: a tar archive of the working directory that a job left, served by the node where it ran.
 
 use super::array_files::ArrayArchive;
-use super::output::shutting_down;
+use super::output::{not_restored, shutting_down};
 use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::table::RequestContext;
 use crate::forward;
@@ -53,6 +53,7 @@ async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<Archiv
     let request = open.request(&state);
     Ok(Some(match job.node {
         None if job.member_count > 0 => ArchiveSource::Array(Box::new(ArrayArchive::new(open.clone(), job, mode, get))),
+        None if job.has_exit => return Err(not_restored(id)),
         None => ArchiveSource::Empty,
         Some(node) if node == request.server.node() => {
             request.server.host().job_files(id, job.attempt)?.map_or(ArchiveSource::Empty, ArchiveSource::Local)

@@ -1,7 +1,7 @@
 //! What the readers of a job's output share.
 
 use crate::core::handles::OpenContext;
-use blixard_engine_state::State;
+use blixard_engine_state::{JobId, State};
 use blixard_fs_tree::StreamRequest;
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -25,6 +25,14 @@ pub(super) async fn await_state<T>(open: &OpenContext, decide: impl Fn(&State) -
         }
         changes.changed().await.map_err(|_closed| shutting_down())?;
     }
+}
+
+/// The error for the files of a job that has run but has no node.
+pub(super) fn not_restored(job: JobId) -> Refusal {
+    Refusal::not_found(format!(
+        "the output and files of job {job} were not found: it ran before this cluster was restored, and a backup does \
+         not have them"
+    ))
 }
 
 pub(super) fn shutting_down() -> Refusal {

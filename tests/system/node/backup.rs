@@ -33,6 +33,8 @@ fn node_with_backup() -> (Node, Vec<u8>) {
     node.new_vm("name=never image=tiny").unwrap();
     node.write("users/new", "name=ann role=operator uid=1001\n").unwrap();
     node.write("ipam/new", "name=lab network=10.50.0.0/24\n").unwrap();
+    node.write("jobs/new", "cmd=true count=1\ncmd=true at=1h\ncmd=true after=3").unwrap();
+    assert_eq!(node.read("jobs/1/wait"), "succeeded\n");
     let backup = node.shell("sh", "cat backup");
     assert!(backup.status.success(), "{}", output_text(&backup));
     (node, backup.stdout)
@@ -85,6 +87,11 @@ fn cluster_is_restored_from_a_backup() {
     assert_eq!(new.value("vms/stopped/status", "state").unwrap(), "stopped");
     assert_eq!(new.value("vms/never/status", "state").unwrap(), "defined");
     assert!(new.read("users/list").contains("ann") && new.read("ipam/list").contains("lab"));
+    for file in ["jobs/1/out", "jobs/1/get", "jobs/2/out", "jobs/2/get"] {
+        assert_eq!(std::fs::read(new.mount().join(file)).unwrap_err().kind(), std::io::ErrorKind::NotFound, "{file}");
+    }
+    new.write("jobs/3/ctl", "retry dependents=yes").unwrap();
+    assert_ne!(new.read("jobs/4/state"), "cancelled\n");
     assert_eq!(new.new_vm("image=tiny").unwrap(), 4, "ids are never reused");
     new.write("vms/runs/ctl", "start\n").unwrap();
     assert_eq!(new.wait(1), "failed");

@@ -1,13 +1,14 @@
 //! What a restore from a backup does to jobs.
 
 use super::table::JobCounts;
-use crate::{Job, JobId, Jobs, Queues};
+use crate::rules::RULES_SWEEPS;
+use crate::{Job, JobId, JobStopReason, Jobs, Queues};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 impl Jobs {
     /// Cancels the unfinished jobs, because their outcome is unknown. Recurring jobs continue.
-    pub(crate) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime) {
+    pub(crate) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime, rules: u8) {
         let Jobs { all, last_id, inputs, dead, mut evicted, .. } = std::mem::take(self);
         evicted.change_all(|job| job.reset_after_restore(seq, now));
         *self = Jobs { all: all.clone(), last_id, inputs, dead, evicted, ..Jobs::default() };
@@ -20,7 +21,12 @@ impl Jobs {
             queues.ready_mut().remove(job.id.0, job.queue_key(), now.millis());
             queues.ready_mut().ended(job.id.0, now.millis());
             if !job.state.is_final() || job.node.is_some() {
+                let had_dependencies = job.array.is_none() && job.unmet_deps > 0;
                 let event = job.reset_after_restore(now);
+                // Those are cancelled too, and `retry dependents=yes` on them must find this job.
+                if had_dependencies && job.state.is_final() && rules >= RULES_SWEEPS {
+                    job.stop_reason = Some(JobStopReason::DependencyFailed);
+                }
                 job.record_change(seq, now, &event);
             }
             self.due.extend(job.due_ms().map(|ms| (ms, job.id)));
