@@ -125,7 +125,13 @@ impl InputFile {
 
 impl Sink for InputSink {
     async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
-        self.file.write(&data).await.map(|()| Progress::Accepted).map_err(WriteError::Resumable)
+        let Err(refusal) = self.file.write(&data).await else { return Ok(Progress::Accepted) };
+        let job = self.file.job();
+        if self.file.open.server.state().jobs.was_cancelled_with_open_input(job) {
+            let step = InputStep::Fail { message: refusal.message.clone() };
+            self.file.stop_job(Command::JobInputStore { job, step }).await;
+        }
+        Err(WriteError::Resumable(refusal))
     }
 
     fn cancelled(&self) -> Option<Refusal> {

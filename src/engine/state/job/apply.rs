@@ -196,6 +196,12 @@ pub(crate) fn store_job_input(tx: &mut Transaction<'_>, id: JobId, step: &InputS
             resume_drains(tx);
             Ok(Reply::Done)
         }
+        // Without its input, a retry is refused instead of waiting for the rest.
+        InputStep::Fail { .. } if tx.state.jobs.was_cancelled_with_open_input(id) => {
+            check_control(tx, id)?;
+            tx.state.jobs.remove_input(id);
+            Ok(Reply::Done)
+        }
         InputStep::Fail { message } => {
             let (mut job, input) = job_with_input(tx, id)?;
             if input.is_closed() || job.stop_reason.is_some() {

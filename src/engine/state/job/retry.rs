@@ -58,7 +58,7 @@ pub(super) fn check_input_is_kept(tx: &Transaction<'_>, job: &Job) -> Result<(),
     if job.spec.input != InputMode::None && jobs.input(holder).is_none() && job.state.may_be_retried() {
         let fate = match job.stop_reason {
             Some(JobStopReason::InputFailed) => "could not be stored",
-            _ if job.array.is_some() => "is no longer stored",
+            _ if job.array.is_some() || job.was_cancelled_by_dependency() => "came too late, or is no longer stored",
             _ => "was evicted to make space for other jobs",
         };
         let message = format!("job {} cannot be retried (busy): its input {fate}; create a new job", job.id);

@@ -5,7 +5,7 @@ use super::arrays::retry_array;
 use super::lifecycle::{apply_job_change, charge_job_changes};
 use super::retry::retry_job;
 use crate::machine::transaction::Transaction;
-use crate::{InputMode, Job, JobId, JobState, JobStopReason, Reply};
+use crate::{InputMode, Job, JobId, JobState, JobStopReason, Jobs, Reply};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +13,16 @@ use std::sync::Arc;
 impl Job {
     pub(super) fn was_cancelled_by_dependency(&self) -> bool {
         self.stop_reason == Some(JobStopReason::DependencyFailed)
+    }
+}
+
+impl Jobs {
+    /// True if a dependency has cancelled the job or array while its input was open. A write then leaves a gap.
+    pub fn was_cancelled_with_open_input(&self, id: JobId) -> bool {
+        let (Some(job), Some(input)) = (self.get(id), self.input(id)) else { return false };
+        // The dependencies of an array are those of each member.
+        let dependent = job.members().find_map(|member| self.get(member)).unwrap_or(job);
+        job.state.is_final() && dependent.was_cancelled_by_dependency() && !input.is_closed()
     }
 }
 
@@ -38,7 +48,7 @@ fn retry_dependents(tx: &mut Transaction<'_>, root: &Job) -> Result<usize, Refus
         if !job.spec.after.iter().any(|id| revived.contains(id)) || !may_revive(tx, &job) {
             continue;
         }
-        check_has_files(tx, &job)?;
+        check_has_input(tx, &job)?;
         charge_job_changes(tx, job.spec.after.len())?;
         let mut job = Job::clone(&job);
         let change = retry_job(tx, &mut job)?;
@@ -50,14 +60,19 @@ fn retry_dependents(tx: &mut Transaction<'_>, root: &Job) -> Result<usize, Refus
     Ok(count)
 }
 
-/// A job that was cancelled during the upload of its files would wait for the rest for ever.
-fn check_has_files(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
+/// A job that was cancelled during the upload of its input would wait for the rest for ever.
+fn check_has_input(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
     let holder = job.input_holder();
-    let is_incomplete = tx.state.jobs.input(holder).is_some_and(|input| !input.is_closed());
-    if job.spec.input == InputMode::Files && is_incomplete {
+    let lacks_input = match (job.spec.input, tx.state.jobs.input(holder)) {
+        (InputMode::None, _) => false,
+        (_, None) => true,
+        // Standard input may stay open on purpose.
+        (mode, Some(input)) => mode == InputMode::Files && !input.is_closed(),
+    };
+    if lacks_input {
         return Err(Refusal::busy(format!(
-            "job {holder} cannot be retried (busy): it was cancelled before its files had arrived; delete it, retry \
-             again, and then submit it anew"
+            "job {holder} cannot be retried (busy): it was cancelled before its input had arrived, or that was not \
+             kept; delete it, retry again, and then submit it anew"
         )));
     }
     Ok(())
