@@ -196,7 +196,9 @@ impl QueueOracle {
         let [Command::JobNew { request, .. }] = entry.commands.as_slice() else { return None };
         let queue = request.queue.as_deref().unwrap_or(DEFAULT_QUEUE);
         let free_slots = self.free_slots(before, queue);
-        (free_slots > 0).then(|| format!("a job was refused by queue {queue}, which has room for {free_slots} more"))
+        let needed = u64::from(request.spec.count.unwrap_or(1));
+        (free_slots >= needed)
+            .then(|| format!("a job was refused by queue {queue}, which has room for {free_slots} more"))
     }
 
     /// Checks the start of a job. Running counts only grow while an entry assigns jobs, so a limit that holds after the
