@@ -3,7 +3,7 @@
 
 use crate::run::{Membership, Simulation};
 use crate::world::World;
-use blixard::engine::state::{Command, Conditions, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, Principal, State};
+use blixard::engine::state::{Command, Conditions, NodeId, NodeRole, NodeVerb, Principal, State};
 use std::collections::BTreeMap;
 
 const RETRY_DELAY_MS: u64 = 3_000;
@@ -196,7 +196,7 @@ impl Operator {
             secret_sha256,
             address: format!("{name}!5640"),
             name,
-            entry_format: ENTRY_FORMAT,
+            entry_format: world.config.rules,
             release: "simulated".to_owned(),
         };
         world.trace(format_args!("node {} is invited to join as a {role}", index + 1));

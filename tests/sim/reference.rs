@@ -52,6 +52,8 @@ pub struct Reference {
     pub queues: QueueOracle,
     pub schedules: ScheduleOracle,
     pub users: UserOracle,
+    /// The committed records, except in a large cluster.
+    pub log: Vec<Bytes>,
     /// All events, in order.
     events: Vec<Event>,
 }
@@ -98,7 +100,10 @@ impl Reference {
             match Entry::decode(bytes) {
                 // A large cluster only tracks the state and skips the checks.
                 Ok(entry) if world.config.is_large => self.state = self.state.apply(self.state.seq() + 1, &entry).0,
-                Ok(entry) => self.apply_entry(world, &entry),
+                Ok(entry) => {
+                    self.log.push(bytes.clone());
+                    self.apply_entry(world, &entry);
+                }
                 Err(error) => world.violation(format!("cannot decode a committed record: {error}")),
             }
         }

@@ -16,10 +16,12 @@ use crate::settle;
 use crate::settle::JobFinisher;
 use crate::tree_client::ANN;
 use crate::world::World;
+use blixard::engine::state::rules::RULES_HISTORY;
 use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
     SettingsChanges, Vm, VmSpec,
 };
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -381,7 +383,7 @@ impl Simulation {
                     secret_sha256,
                     name: name.clone(),
                     address,
-                    entry_format: ENTRY_FORMAT,
+                    entry_format: self.world.config.rules,
                     release,
                 };
                 self.submit(&Principal::Agent, vec![join])?;
@@ -401,7 +403,7 @@ impl Simulation {
         }
         // A second user, so that not all jobs belong to root.
         let ann = Command::UserNew { name: "ann".to_owned(), role: Role::Operator, uid: Some(ANN) };
-        let resident_jobs = self.world.config.resident_jobs;
+        let resident_jobs = self.world.config.resident_jobs.filter(|_| self.world.config.rules >= RULES_HISTORY);
         let changes = resident_jobs.map(|_| SettingsChanges { resident_jobs, ..SettingsChanges::default() });
         self.submit(&root, changes.map(|changes| Command::SettingsSet { changes }).into_iter().chain([ann]).collect())?;
         self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images.iter().len() > 0)?;
@@ -584,16 +586,16 @@ pub fn report_failures(world: &World, scenario: impl FnOnce() -> Result<(), BoxE
     }
 }
 
-/// Runs a seed in this process. The run is deterministic only in a fresh process.
-pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
+/// Runs a seed in this process, and returns its report and its log. The run is deterministic only in a fresh process.
+pub fn run(seed: u64, dir: &Path, scenario: Scenario, rules: u8, printed: bool) -> (Report, Vec<Bytes>) {
     let nodes = [3, 3, 3, 5, 5, 7][(seed % 6) as usize];
-    let world = World::new(seed, nodes, scenario, printed);
+    let world = World::new(seed, nodes, scenario, rules, printed);
     report_failures(&world, || simulate(&world, dir));
     let (history, reference, machines) = (world.history(), world.reference(), world.vms());
     if printed && !world.violations().is_empty() {
         eprintln!("{:#?}", reference.state);
     }
-    Report {
+    let report = Report {
         hash: world.trace_hash(),
         counts: Counts {
             commands: history.answered,
@@ -628,7 +630,8 @@ pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> Report {
             ..Counts::default()
         },
         violations: world.violations(),
-    }
+    };
+    (report, reference.log.clone())
 }
 
 fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
@@ -652,8 +655,9 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
         operator.step(&mut simulation);
         let dt_ms = world.random().between(1, step_max_ms);
         simulation.advance(dt_ms)?;
-        // Stop at the first violation: later ones are usually its consequences.
-        if !world.violations().is_empty() {
+        // Stop at the first violation: later ones are usually its consequences. The checks describe the newest rules,
+        // so older rules violate some of them by design.
+        if !world.violations().is_empty() && world.config.rules == ENTRY_FORMAT {
             return Ok(());
         }
     }

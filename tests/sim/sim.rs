@@ -41,10 +41,12 @@ mod user_oracle;
 mod vm_processes;
 mod world;
 
+use blixard::engine::state::ENTRY_FORMAT;
 use blixard::util::mutants::{Mutant, inject};
 use clap::Parser;
 use driver::{Scenario, SearchOptions, Summary};
 use run::{Counts, Report};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -53,6 +55,8 @@ use std::time::{Duration, Instant};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SAMPLE_SIZE: usize = 3;
+/// Recorded logs are committed, so their size matters more than the time.
+const RECORD_ZSTD_LEVEL: i32 = 19;
 /// The status of timeout(1), which ./soak reports as incomplete.
 const EXIT_INCOMPLETE: u8 = 124;
 
@@ -93,6 +97,12 @@ struct Arguments {
     /// With --seed: print the trace, and the final state if there was a violation.
     #[arg(long)]
     trace: bool,
+    /// With --seed: write the log to this file, for tests/releases/logs.
+    #[arg(long, requires = "seed", conflicts_with_all = ["raft", "tofu"])]
+    record: Option<PathBuf>,
+    /// With --record: the nodes support only the rules up to this number.
+    #[arg(long, requires = "record", default_value_t = ENTRY_FORMAT)]
+    rules: u8,
     /// Inject this bug and search for a seed that detects it.
     #[arg(long)]
     mutant: Option<String>,
@@ -213,7 +223,11 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
     }));
     let report = match scenario {
         Scenario::Cluster | Scenario::Migration | Scenario::Volumes | Scenario::Recovery => {
-            run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.trace)
+            let (report, log) = run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.rules, arguments.trace);
+            if let Some(path) = &arguments.record {
+                std::fs::write(path, zstd::encode_all(&*postcard::to_stdvec(&log)?, RECORD_ZSTD_LEVEL)?)?;
+            }
+            report
         }
         Scenario::Raft | Scenario::Tofu => real_log::run(seed, scenario, arguments.trace),
     };

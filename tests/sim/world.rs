@@ -39,6 +39,8 @@ pub struct Host {
 
 #[derive(Debug, Clone, Copy)]
 pub struct WorldConfig {
+    /// The newest rules that the nodes support.
+    pub rules: u8,
     /// The memory of each host.
     pub memory_bytes: u64,
     /// Scale mode: no per-entry checks, no random workload and no random faults.
@@ -92,7 +94,7 @@ struct Trace {
 }
 
 impl World {
-    pub fn new(seed: u64, nodes: usize, scenario: Scenario, printed: bool) -> Arc<World> {
+    pub fn new(seed: u64, nodes: usize, scenario: Scenario, rules: u8, printed: bool) -> Arc<World> {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
@@ -102,6 +104,7 @@ impl World {
             [nodes, workers, spares],
             printed,
             WorldConfig {
+                rules,
                 memory_bytes: MEMORY_BYTES,
                 is_large: false,
                 resident_jobs: crate::eviction::resident_jobs(seed),

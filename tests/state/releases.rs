@@ -1,12 +1,14 @@
 //! The bytes that each release stored: they decode, encode to the same bytes, and replay to the same decisions.
 
-use crate::support::releases::Release;
+use crate::support::releases::{self, Release};
 use blixard::engine::log::raft::read_offline;
 use blixard::engine::log::{Log, MemoryLog, Record, STATE_BYTES_MAX, Snapshot};
 use blixard::engine::state::{Command, Entry, EntryId, History, NodeId, State};
 use blixard::engine::storage::backup;
 use blixard::engine::{Engine, replay_offline_log};
 use blixard::util::clock::HybridClock;
+use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -60,7 +62,7 @@ fn backup_body(backup: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn stored_values_encode_to_the_same_bytes() {
-    let mut formats = std::collections::BTreeSet::new();
+    let mut formats = BTreeSet::new();
     for release in Release::all() {
         let (snapshot, records) = load(release).await;
         for record in records {
@@ -85,6 +87,33 @@ async fn logs_replay_to_the_same_decisions() {
         for (seq, digest) in [(snapshot.seq, in_snapshot.as_str()), (seq.parse().unwrap(), in_status)] {
             assert_eq!(replay(&records[..seq as usize]).await.1, digest, "{release:?} up to entry {seq}");
         }
+    }
+}
+
+/// The fixtures have every kind of object, and the simulator's logs have the orders of events that faults cause.
+#[tokio::test]
+async fn simulated_logs_replay_to_the_same_decisions() {
+    let directory = releases::directory().join("logs");
+    let mut replayed = BTreeSet::new();
+    let mut rules = BTreeSet::new();
+    for file in std::fs::read_dir(&directory).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        if !name.ends_with(".zst") {
+            continue;
+        }
+        let encoded = zstd::decode_all(std::fs::File::open(directory.join(&name)).unwrap()).unwrap();
+        let log: Vec<Bytes> = postcard::from_bytes(&encoded).unwrap();
+        let records = Vec::from_iter((1..).zip(log).map(|(seq, bytes)| Record { seq, bytes }));
+        let (state, digest) = replay(&records).await;
+        rules.insert(state.rules());
+        replayed.insert(format!("{name} {digest}"));
+    }
+    let recorded = std::fs::read_to_string(directory.join("digests.txt")).unwrap();
+    let recorded = BTreeSet::from_iter(recorded.lines().map(str::to_owned));
+    let differences = Vec::from_iter(replayed.symmetric_difference(&recorded).map(String::as_str));
+    assert!(differences.is_empty(), "either replayed or recorded, but not both:\n{}", differences.join("\n"));
+    for released in Release::FIRST.0..Release::CURRENT.0 {
+        assert!(rules.contains(&released), "rules {released} have no log; see tests/releases/README.md");
     }
 }
 
