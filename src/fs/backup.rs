@@ -7,7 +7,6 @@ use super::core::table::RequestContext;
 use super::forward;
 use blixard_engine::storage::backup::{DatabaseCopy, PartReader, database_bytes, inputs_bytes};
 use blixard_engine::{ChunkReader, Engine};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{AccessTarget, Permission, State};
 use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest};
 use blixard_text::Refusal;
@@ -84,13 +83,13 @@ async fn count_bytes(engine: &Engine, state: Arc<State>, limit: u64) -> Result<u
 /// The approximate size, without copying the database.
 async fn estimate(engine: &Engine) -> Result<u64, Refusal> {
     let state = engine.state();
-    let archive = engine.archive().filter(|_| state.rules() >= RULES_HISTORY);
+    let archive = engine.archive().filter(|_| state.rules().has_archive());
     let database = archive.map_or(0, |archive| database_bytes(archive.status().bytes));
     Ok(database + count_bytes(engine, state, ESTIMATE_BYTES_MAX).await?)
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if request.server.engine().archive().is_none() && request.state.rules() >= RULES_HISTORY {
+    if request.server.engine().archive().is_none() && request.state.rules().has_archive() {
         // Without a timeout, because the member first copies its database.
         return forward::open_on_member(request, "backup".to_owned(), mode, None);
     }

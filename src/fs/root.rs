@@ -367,7 +367,7 @@ fn version(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(version
         .line("entry-format", ENTRY_FORMAT)
         .line("state-format", STATE_FORMAT)
-        .line("rules", request.state.rules())
+        .line("rules", request.state.rules().number())
         .print())
 }
 
@@ -414,7 +414,7 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
         simulated_nodes: simulated_nodes(state),
         images: state.images.iter().len() as u64,
         jobs: state.jobs.count() as u64,
-        rules: state.rules(),
+        rules: state.rules().number(),
         network_services: settings.network_services,
         private: settings.private,
         restrict_low_ports: settings.restrict_low_ports,

@@ -5,7 +5,6 @@ use async_trait::async_trait;
 use blixard_engine::snapshot_rules;
 use blixard_engine::storage::archive::{Archive, ArchiveFile, ArchiveSource};
 use blixard_engine_log::{DISK_RESERVE_BYTES, RaftRpcHandler, Snapshot, SnapshotGate, check_disk_space};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_ninep::identity::Identity;
 use blixard_peers::Peer;
 use blixard_peers::archive::{self, ArchiveOffer, ArchiveRequest, CopyHeader, Download};
@@ -121,7 +120,7 @@ impl SnapshotGate for ArchiveGate {
     async fn admit(&self, snapshot: Snapshot) -> Result<(), String> {
         let seq = snapshot.seq;
         // Under older rules there are no records, and the other members may not know the database.
-        if blocking::run(move || snapshot_rules(&snapshot)).await?? < RULES_HISTORY {
+        if !blocking::run(move || snapshot_rules(&snapshot)).await??.has_archive() {
             return Ok(());
         }
         self.0.ensure(seq).await.map_err(|refusal| refusal.message)

@@ -3,7 +3,6 @@
 use super::ServeError;
 use blixard_engine::Engine;
 use blixard_engine_log::RaftLog;
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +18,7 @@ pub(super) fn start(supervisor: &Supervisor, engine: Engine, log: Arc<RaftLog>) 
 async fn run(engine: Engine, log: Arc<RaftLog>) -> Result<(), String> {
     // From these rules on, every member understands probes.
     let mut changes = engine.coalesced_changes();
-    while engine.state().rules() < RULES_VOLUMES {
+    while !engine.state().rules().has_connectivity_probes() {
         changes.changed().await?;
     }
     log.keep_leader_connected().await;

@@ -8,7 +8,6 @@ use super::peer_service::peers_of;
 use blixard_cluster::member_file::Member;
 use blixard_engine::{ChangeWatch, Engine};
 use blixard_engine_log::{Log, MemberChange, RaftLog, RaftMembership, Role};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{NodeId, ObjectKind, Principal, RaftChange, RaftId, RaftMembers, RaftStep, State};
 use blixard_ninep::identity::Identity;
 use blixard_peers::Peer;
@@ -167,7 +166,7 @@ impl MembershipSync {
     /// Whether the voters still have the history database after this change. A member that has caught up had it then,
     /// but may have lost it since. A node that is removed from Raft has left the cluster, and can supply nothing.
     async fn keeps_archive(&self, members: &RaftMembers, change: RaftChange) -> bool {
-        if self.engine.state().rules() < RULES_HISTORY {
+        if !self.engine.state().rules().has_archive() {
             return true;
         }
         match change {

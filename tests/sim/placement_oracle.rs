@@ -248,7 +248,7 @@ fn is_restarted(entry: &Entry, id: VmId) -> bool {
 
 /// The memory reserved on the host for the page tables of its VMs.
 fn mapping_overhead(state: &State, node: &Node) -> u64 {
-    let is_counted = state.rules() >= blixard::engine::state::rules::RULES_DISK_IMAGES;
+    let is_counted = state.rules().counts_mapping_overhead();
     if is_counted { capacity(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
 }
 

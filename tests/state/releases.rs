@@ -105,7 +105,7 @@ async fn simulated_logs_replay_to_the_same_decisions() {
         let log: Vec<Bytes> = postcard::from_bytes(&encoded).unwrap();
         let records = Vec::from_iter((1..).zip(log).map(|(seq, bytes)| Record { seq, bytes }));
         let (state, digest) = replay(&records).await;
-        rules.insert(state.rules());
+        rules.insert(state.rules().number());
         replayed.insert(format!("{name} {digest}"));
     }
     let recorded = std::fs::read_to_string(directory.join("digests.txt")).unwrap();

@@ -55,10 +55,10 @@ fn raises(cluster: &Cluster) -> Vec<u64> {
 fn the_last_upgraded_node_raises_the_rules() {
     let mut cluster = old_cluster();
     for node in [2, 1, 3] {
-        assert_eq!((cluster.state.rules(), cluster.state.encode()[0]), (OLD, STATE_FORMAT_MIN));
+        assert_eq!((cluster.state.rules().number(), cluster.state.encode()[0]), (OLD, STATE_FORMAT_MIN));
         upgrade(&mut cluster, &[node]);
     }
-    assert_eq!((cluster.state.rules(), cluster.state.encode()[0]), (NEW, STATE_FORMAT));
+    assert_eq!((cluster.state.rules().number(), cluster.state.encode()[0]), (NEW, STATE_FORMAT));
     assert_eq!(raises(&cluster), [cluster.state.seq()]);
     assert!(cluster.log.iter().all(|entry| entry.format() <= OLD));
     assert!(!cluster.state.settings().network_services, "an upgrade changes no setting");
@@ -70,10 +70,10 @@ fn removing_the_last_old_node_raises_the_rules() {
     let mut cluster = old_cluster();
     upgrade(&mut cluster, &[1]);
     for node in [2, 3] {
-        assert_eq!(cluster.state.rules(), OLD);
+        assert_eq!(cluster.state.rules().number(), OLD);
         cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Remove));
     }
-    assert_eq!((cluster.state.rules(), raises(&cluster)), (NEW, vec![cluster.state.seq()]));
+    assert_eq!((cluster.state.rules().number(), raises(&cluster)), (NEW, vec![cluster.state.seq()]));
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_node_can_be_rolled_back_until_the_rules_rise() {
     upgrade(&mut cluster, &[1, 2]);
     announce(&mut cluster, 2, OLD).unwrap();
     upgrade(&mut cluster, &[3]);
-    assert_eq!(cluster.state.rules(), OLD);
+    assert_eq!(cluster.state.rules().number(), OLD);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn the_rules_never_fall() {
         cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Remove));
     }
     assert_eq!(announce(&mut cluster, 1, OLD), Err(Code::Invalid), "not even on a single node");
-    assert_eq!((cluster.state.rules(), raises(&cluster).len()), (NEW, 1));
+    assert_eq!((cluster.state.rules().number(), raises(&cluster).len()), (NEW, 1));
 }
 
 #[test]

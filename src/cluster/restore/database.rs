@@ -3,7 +3,6 @@
 use blixard_engine::OfflineState;
 use blixard_engine::storage::archive::{ArchiveFile, ArchiveStore, Position, Records, SqliteStore, StoreError};
 use blixard_engine::storage::backup::DatabaseHeader;
-use blixard_engine_state::rules::RULES_HISTORY;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,7 +28,7 @@ impl SourceDatabase {
         data_dir: &Path,
         replayed: &OfflineState,
     ) -> Result<(SourceDatabase, Option<String>), StoreError> {
-        if replayed.state.rules() < RULES_HISTORY {
+        if !replayed.state.rules().has_archive() {
             return Ok((SourceDatabase::default(), None));
         }
         let store = SqliteStore::new(data_dir);

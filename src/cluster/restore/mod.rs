@@ -18,7 +18,6 @@ use blixard_engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, repla
 use blixard_engine_log::{ChainHash, LogError, Snapshot, raft};
 use blixard_engine_state::job::stored_input::StoredInput;
 use blixard_engine_state::restore::FirstNode;
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{ActualState, InputPart, Role, State};
 use blixard_text::{Refusal, hex, time::rfc3339};
 use blixard_util::clock::system_millis;
@@ -176,7 +175,7 @@ fn read_backup(from: &Path) -> Result<RestoreSource, BackupError> {
     database_file.seek(SeekFrom::Start(offset))?;
     let database = match contents.database {
         Some(header) => SourceDatabase::in_file(header, database_file),
-        None if contents.state.rules() < RULES_HISTORY => SourceDatabase::default(),
+        None if !contents.state.rules().has_archive() => SourceDatabase::default(),
         None => return Err(BackupError::Damaged("it lacks the history database".to_owned())),
     };
     Ok(RestoreSource { head: contents.header, state: contents.state, database, hashes, last: None })
@@ -268,7 +267,7 @@ fn write_data_dir(
     let dir = DataDir::open(data_dir)?;
     let data_dir = dir.path();
     let log = data_dir.join("log");
-    dir.stamp().raise(state.rules())?;
+    dir.stamp().raise(state.rules().number())?;
     if !hashes.is_empty() {
         restore_inputs(data_dir, state, from)?;
     }

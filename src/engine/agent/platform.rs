@@ -7,8 +7,7 @@ use super::{AgentShared, HOST_RETRY_DELAY};
 use blixard_engine_host::net::probe;
 use blixard_engine_host::{HostParts, ServiceMode};
 use blixard_engine_hypervisor::{Capabilities, CpuSpec};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
-use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
+use blixard_engine_state::rules::Rules;
 use blixard_engine_state::{Command, Feature, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
@@ -19,23 +18,27 @@ pub(super) async fn command(
     capabilities: &Capabilities,
     host: &HostParts,
     volumes: &Volumes,
-    rules: u8,
+    rules: Rules,
 ) -> Option<Command> {
     // A baseline needs the other nodes' features.
-    let is_offered = |model: &&String| rules >= RULES_VOLUMES || *model != CpuSpec::BASELINE;
+    let is_offered = |model: &&String| rules.has_extended_platforms() || *model != CpuSpec::BASELINE;
     let platform = Platform {
         accelerator: capabilities.accelerator.clone(),
         machine_types: capabilities.machine_types.clone(),
         cpu_models: capabilities.cpu_models.iter().filter(is_offered).cloned().collect(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
-        shared_bytes: if rules >= RULES_VOLUMES { shared_bytes(volumes).await } else { None },
-        lacks: if rules >= RULES_VOLUMES { lacks(capabilities, host, rules).await } else { Vec::new() },
-        cpu_features: if rules >= RULES_VOLUMES { capabilities.cpu_features.clone() } else { Default::default() },
+        shared_bytes: if rules.has_extended_platforms() { shared_bytes(volumes).await } else { None },
+        lacks: if rules.has_extended_platforms() { lacks(capabilities, host, rules).await } else { Vec::new() },
+        cpu_features: if rules.has_extended_platforms() {
+            capabilities.cpu_features.clone()
+        } else {
+            Default::default()
+        },
     };
-    (rules >= RULES_MIGRATION).then_some(Command::NodePlatform(platform))
+    (rules.has_platforms()).then_some(Command::NodePlatform(platform))
 }
 
-async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: u8) -> Vec<Feature> {
+async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: Rules) -> Vec<Feature> {
     let lacks_nftables = lacks_nftables(host).await;
     let lacks_gateway = match &host.services {
         ServiceMode::Off => false,
@@ -47,7 +50,7 @@ async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: u8) -> Vec<
         (Feature::SecureBoot, capabilities.lacks_secure_boot),
         (Feature::PortFilter, lacks_nftables),
         (Feature::Firewall, lacks_nftables || host.services == ServiceMode::UserMode),
-        (Feature::Gateway, lacks_gateway && rules >= RULES_VOLUME_LIFECYCLE),
+        (Feature::Gateway, lacks_gateway && rules.has_gateway()),
     ];
     features.into_iter().filter_map(|(feature, is_lacking)| is_lacking.then_some(feature)).collect()
 }
@@ -74,7 +77,7 @@ async fn shared_bytes(volumes: &Volumes) -> Option<u64> {
 }
 
 /// Starts a task that reports the platform again when the host changes, or when these rules are raised.
-pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor, rules: u8) -> Result<(), String> {
+pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor, rules: Rules) -> Result<(), String> {
     let weak = Arc::downgrade(shared);
     supervisor.start("platform", RestartPolicy::ACTOR, move |stop: CancellationToken| {
         let shared = weak.upgrade();
@@ -85,7 +88,7 @@ pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor, rules: u
     })
 }
 
-async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
+async fn run(shared: &AgentShared, mut rules: Rules) -> Result<(), String> {
     let mut changes = shared.engine.coalesced_changes();
     loop {
         let raised = async {
@@ -96,7 +99,7 @@ async fn run(shared: &AgentShared, mut rules: u8) -> Result<(), String> {
         };
         tokio::select! {
             biased;
-            raised = raised, if rules < RULES_VOLUME_LIFECYCLE => raised?,
+            raised = raised, if !rules.has_gateway() => raised?,
             () = probe_after_change(shared) => {}
             () = nftables_repaired(shared) => {}
         }

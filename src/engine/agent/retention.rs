@@ -4,7 +4,6 @@
 
 use blixard_engine::Engine;
 use blixard_engine::storage::archive::{Archive, OldestRows};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{ClusterSettings, Command, Principal};
 use blixard_text::Refusal;
 use blixard_util::backoff::Backoff;
@@ -42,7 +41,7 @@ async fn run(engine: &Engine, archive: &Archive) -> Result<(), String> {
     let (mut changes, mut backoff) = (engine.coalesced_changes(), RETRY_BACKOFF);
     loop {
         changes.mark_seen();
-        if engine.state().rules() < RULES_HISTORY || !engine.health().is_leading() {
+        if !engine.state().rules().has_archive() || !engine.health().is_leading() {
             // A new leader notices its role at the next entry, such as the renewal of a lease.
             changes.changed().await?;
             continue;

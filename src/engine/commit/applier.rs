@@ -19,7 +19,7 @@ use crate::storage::archive::Archive;
 use crate::storage::format_stamp::FormatStamp;
 use crate::storage::replica::{ReplayError, Replica, consistency_checksum};
 use blixard_engine_log::{CommitReceiver, Log, Record};
-use blixard_engine_state::{EntryId, rules};
+use blixard_engine_state::{EntryId, event};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -187,7 +187,7 @@ impl Applier {
     /// Writes the stamp and the watermark. Both must be written before the new state is visible.
     fn record_progress(&mut self) -> Result<(), String> {
         if let Some(stamp) = &mut self.stamp {
-            stamp.raise(self.replica.state.rules()).map_err(|error| error.to_string())?;
+            stamp.raise(self.replica.state.rules().number()).map_err(|error| error.to_string())?;
         }
         if self.replay_check.is_none() {
             self.log.store_watermark(self.replica.watermark()).map_err(|error| error.to_string())?;
@@ -229,7 +229,7 @@ impl Applier {
             self.check_divergence(checkpoint)?;
         }
         self.record_progress()?;
-        if rules::has_rules_raise(&events) {
+        if event::has_rules_raise(&events) {
             self.snapshots.request();
         }
         let Replica { state, seq, digest, .. } = &self.replica;

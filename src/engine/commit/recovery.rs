@@ -12,7 +12,7 @@ use crate::storage::saved_events::SavedEvents;
 use blixard_engine_log::raft;
 use blixard_engine_log::raft::OfflineLog;
 use blixard_engine_log::{Log, LogError, Record, Snapshot};
-use blixard_engine_state::{ENTRY_FORMAT, NodeId, State, rules};
+use blixard_engine_state::{ENTRY_FORMAT, NodeId, State, event};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ pub async fn replay_offline_log(dir: &Path, accept_loss: bool) -> Result<Offline
     let mut replica = snapshot.map_or_else(|| Ok(Replica::new()), from_snapshot)?;
     let new: Vec<Record> = records.into_iter().filter(|record| record.seq > replica.seq).collect();
     let mut check = ReplayCheck::new(watermark, replica.seq, None);
-    let archive_floor = if replica.state.rules() < rules::RULES_HISTORY { 0 } else { replica.seq };
+    let archive_floor = if !replica.state.rules().has_archive() { 0 } else { replica.seq };
     let mut archive_records = Vec::new();
     for batch in new.chunks(APPLY_BATCH_MAX) {
         let steps = replay(&mut replica, batch, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
@@ -148,7 +148,7 @@ pub(crate) async fn recover(
             return Err(unreadable(decided_differently(seq)));
         }
         steps.iter_mut().for_each(|step| events.append(&mut step.events));
-        rules_raised |= rules::has_rules_raise(&events);
+        rules_raised |= event::has_rules_raise(&events);
         audit.record(audit.format_steps(&steps)).await.map_err(LogError::Failed)?;
         if let Some(archive) = archive {
             archive.push(steps.iter_mut().map(Step::take).collect(), &replica.state, check.is_none());

@@ -16,7 +16,6 @@ use crate::storage::backup::BACKUPS_MAX;
 use crate::storage::format_stamp::FormatStamp;
 use blixard_engine_log::feed::{FeedResponse, ReplicationFeed};
 use blixard_engine_log::{AppendError, Health, Log};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{Command, ConsistencyChecksum, ENTRY_FORMAT, Principal, Reply, State};
 use blixard_text::{Refusal, hex};
 use blixard_util::chunk_stream::ChunkReader;
@@ -321,7 +320,7 @@ impl Engine {
     /// The newest state and, under the rules that have one, a copy of the history database at exactly that state.
     pub async fn backup_source(&self) -> Result<(Arc<State>, Option<backup::DatabaseCopy>), Refusal> {
         let state = self.state();
-        if state.rules() < RULES_HISTORY {
+        if !state.rules().has_archive() {
             return Ok((state, None));
         }
         let upgraded = || Refusal::again("busy: the cluster has just been upgraded; open 'backup' again");

@@ -79,7 +79,7 @@ impl Engine {
         .await?;
         let mut stamp = options.stamp.clone();
         if let Some(stamp) = &mut stamp {
-            stamp.raise(replica.state.rules()).map_err(|error| LogError::Failed(error.to_string()))?;
+            stamp.raise(replica.state.rules().number()).map_err(|error| LogError::Failed(error.to_string()))?;
         }
         // In a cluster, the log may extend further than this node knows yet.
         if log.is_sole_replica() {

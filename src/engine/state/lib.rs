@@ -167,6 +167,7 @@ use blixard_ipam::Ipam;
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use machine::idempotency::IdempotencyKeys;
+use rules::Rules;
 use serde::{Deserialize, Serialize};
 
 macro_rules! id {
@@ -294,6 +295,11 @@ impl State {
     /// The cluster's time: the median of the voters' newest timestamps. It never decreases.
     pub fn now(&self) -> HybridTime {
         self.now
+    }
+
+    /// The rules in force.
+    pub fn rules(&self) -> Rules {
+        self.rules.map_or(Rules::FIRST, Rules::new)
     }
 
     /// The cluster's name. None before bootstrap.

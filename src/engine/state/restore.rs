@@ -6,6 +6,7 @@
 
 use super::{DirectoryTimes, ENTRY_FORMAT, LastChange, ObjectKind, Scheduler, State};
 use crate::machine::transaction::Moment;
+use crate::rules::Rules;
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 
@@ -37,8 +38,13 @@ impl State {
         let mut new = State { seq, now, rules: Some(ENTRY_FORMAT), scheduler: Scheduler::default(), ..self.clone() };
         new.nodes.restore(first, seq, now);
         new.images.restore(seq, now);
-        new.vms.restore(&self.nodes, &mut new.ipam, &mut new.operations, Moment { seq, now, has_volumes: true });
-        new.volumes.restore(&mut new.operations, Moment { seq, now, has_volumes: true });
+        new.vms.restore(
+            &self.nodes,
+            &mut new.ipam,
+            &mut new.operations,
+            Moment { seq, now, rules: Rules::new(ENTRY_FORMAT) },
+        );
+        new.volumes.restore(&mut new.operations, Moment { seq, now, rules: Rules::new(ENTRY_FORMAT) });
         let underlay = new.nodes.underlay();
         new.ipam.follow(&underlay, now, seq)?;
         new.jobs.restore(&mut new.queues, seq, now, self.rules());

@@ -2,10 +2,8 @@
 //!
 //! Each node announces the highest number that it supports as its entry format. The entry that makes the last node
 //! support a higher number raises the cluster's, and it never falls. A command names the number that it needs
-//! (`Command::since`). A decision that changes between releases tests [`State::rules`], so that an old log replays
-//! to the decisions that were made when it was written.
-
-use super::{Event, EventKind, State};
+//! (`Command::since`). A decision that changes between releases has a predicate of [`Rules`], so that an old log
+//! replays to the decisions that were made when it was written.
 
 /// The rules of the first release, and the last ones with positional encodings.
 pub const RULES_POSITIONAL: u8 = 16;
@@ -34,14 +32,216 @@ pub const RULES_CALLS: u8 = 26;
 /// Arrays with input or `running-max=`, `retry dependents=yes`, and the output of a job's earlier attempts.
 pub const RULES_SWEEPS: u8 = 27;
 
-/// True if one of the events is a raise of the rules.
-pub fn has_rules_raise(events: &[Event]) -> bool {
-    events.iter().any(|event| matches!(event.kind, EventKind::RulesRaised(_)))
+/// The rules in force.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rules(u8);
+
+impl Rules {
+    pub const FIRST: Rules = Rules(RULES_POSITIONAL);
+
+    pub const fn new(number: u8) -> Rules {
+        Rules(number)
+    }
+
+    /// For formats and for display. A decision uses a predicate instead.
+    pub fn number(self) -> u8 {
+        self.0
+    }
 }
 
-impl State {
-    /// The rules in force.
-    pub fn rules(&self) -> u8 {
-        self.rules.unwrap_or(RULES_POSITIONAL)
+/// Defines one predicate per decision, which is true from its rules number on.
+macro_rules! decisions {
+    ($($since:ident { $($(#[$doc:meta])+ $name:ident,)+ })+) => {
+        impl Rules {
+            $($(
+                $(#[$doc])+
+                pub fn $name(self) -> bool {
+                    self.0 >= $since
+                }
+            )+)+
+        }
+    };
+}
+
+decisions! {
+    RULES_DISK_IMAGES {
+        /// Placement leaves 1/128 of a node's memory for the host's page tables.
+        counts_mapping_overhead,
+    }
+    RULES_STORED_INPUT {
+        /// Job input that does not fit into the log goes to the content store.
+        stores_job_input,
+        /// A job that no node suits is parked, instead of being tested at every scan.
+        parks_unsuited_jobs,
+        /// One of at most two voters may hold an unbounded lease.
+        allows_unbounded_leases,
+        /// Every node answers a forwarded query about a stream, instead of taking it for a read.
+        forwards_stream_queries,
+    }
+    RULES_SHARING {
+        /// The directory `secrets` exists.
+        has_secrets,
+        /// A new cluster is private, and restricts low ports.
+        starts_private,
+    }
+    RULES_MONITORING {
+        /// The directory `hooks` exists.
+        has_hooks,
+        /// Nodes report their problems.
+        has_node_health,
+    }
+    RULES_HISTORY {
+        /// Members keep the history database, and backups include it.
+        has_archive,
+        /// Ended jobs beyond `resident-jobs=` move from memory to the archive.
+        evicts_ended_jobs,
+        /// The directory `tofu` exists.
+        has_workspaces,
+    }
+    RULES_SNAPSHOTS {
+        /// The pools of a new cluster span its nodes.
+        starts_with_overlay_pools,
+        /// An event marks that all states of a workspace have the new cluster key.
+        announces_rewrapped_states,
+    }
+    RULES_MIGRATION {
+        /// Nodes report their platform, and the virtual hardware of each VM.
+        has_platforms,
+    }
+    RULES_VOLUMES {
+        /// A disk is known to be blank, present or missing, and the nodes search for a missing one.
+        tracks_disk_contents,
+        /// Operations have numbers and records, and each change of a VM updates its operations and devices.
+        tracks_operations,
+        /// The directories `volumes`, `storage` and `backups` exist.
+        has_named_volumes,
+        /// A new VM's cloud-init instance id differs from that in any other cluster.
+        has_unique_instance_ids,
+        /// A VM's devices and its MAC address are stored, instead of derived from its spec and id.
+        stores_devices,
+        /// A platform has CPU features, the size of shared storage, and the features that it lacks.
+        has_extended_platforms,
+        /// Placement avoids nodes with a disk problem, and those on which the VM has failed to start.
+        avoids_unfit_nodes,
+        /// Placement counts the space of snapshots and volumes, besides that of first disks.
+        counts_volume_space,
+        /// A VM without a local disk may leave a lost node, or one that cannot start it.
+        fails_over_shared_disks,
+        /// The node that inherits a shared disk must suit the VM before it starts there.
+        checks_heirs,
+        /// A drain's move keeps the size that it was admitted with, so a disk cannot grow meanwhile.
+        admits_relocation_size,
+        /// A drain waits for a paused VM, instead of restarting it elsewhere.
+        drains_around_paused_vms,
+        /// An operation on a node that is down fails with EHOSTDOWN, instead of waiting.
+        refuses_operations_on_down_nodes,
+        /// A revert kills the guest only after its node has made every check.
+        kills_when_revert_is_irreversible,
+        /// `migrate` also moves a stopped VM.
+        migrates_stopped_vms,
+        /// A migrated VM records the nodes through which connections to its ports may still pass.
+        remembers_former_nodes,
+        /// `clear` and `rollback` of a workspace can name a lock, and `require-lock=yes` demands one.
+        checks_lock_on_rollback,
+        /// Images can be imported from container registries.
+        has_container_images,
+        /// A node reports that its copy of an image is damaged, and not only that it is gone.
+        reports_damaged_images,
+        /// The report of cloud-init has its warnings.
+        reports_cloud_init_warnings,
+        /// Every member understands probes.
+        has_connectivity_probes,
+        /// A published port keeps the wildcard address of the other IP family.
+        keeps_wildcard_addresses,
+    }
+    RULES_VOLUME_LIFECYCLE {
+        /// The history records the user who caused an event.
+        records_actors,
+        /// Changes of owner are remembered, so that the backups of a deleted VM have one.
+        records_owner_changes,
+        /// A restored VM whose owner was deleted goes to the user who restores it.
+        restores_for_existing_users,
+        /// Volumes cannot be restored under saved memory.
+        checks_memory_on_volume_restore,
+        /// A container's entry point runs as a supervised service, and `set image=` changes its image.
+        has_container_services,
+        /// A resume that cannot be retried waits for a user, whatever `restart=` says.
+        holds_failed_resumes,
+        /// A node can report a missing disk while its VM is stopped.
+        notices_unused_missing_disks,
+        /// The removal of a node fails its backup runs, and drops its clock report.
+        forgets_reports_of_removed_nodes,
+        /// A plan whose node does not exist fails at once.
+        fails_plans_without_node,
+        /// A new plan's retention counts days in the time zone of its schedule.
+        prunes_in_schedule_zone,
+        /// A volume that is copied for a clone or fork is marked as such, and shares the fork's layer.
+        copies_volumes_with_their_vm,
+        /// Work on a detached volume is an operation.
+        tracks_volume_operations,
+        /// A new problem with a VM's device raises an event.
+        announces_device_problems,
+        /// A restored volume has the identity of the one that it replaces.
+        keeps_volume_identities,
+        /// Temporary snapshots are removed only after their disk has arrived on its new node.
+        keeps_layers_during_moves,
+        /// An attribute that is set to its default is no change, and suits every kind of image.
+        ignores_written_out_defaults,
+        /// A new MAC address is a hash, so that a restored cluster and its original differ.
+        hashes_mac_addresses,
+        /// Saved memory has an XXH3 checksum, instead of SHA-256.
+        checks_memory_with_xxh3,
+        /// Nodes report the skew of their clocks.
+        reports_clocks,
+        /// A plan's run reports its warnings.
+        reports_plan_warnings,
+        /// The history records each session in a guest.
+        records_sessions,
+        /// Nodes run the gateway, and serve the names of VMs.
+        has_gateway,
+    }
+    RULES_CALLS {
+        /// `call` files work, and a verb can wait for a sleeping VM to wake.
+        has_calls,
+        /// A change that a sleeper's saved memory would not fit waits for the next boot.
+        defers_changes_of_sleepers,
+        /// A container's VM records the image, mounts and secrets of its last boot.
+        records_last_boot,
+        /// Every node reads the output of a container's service.
+        reads_service_output,
+        /// A VM's generation ID changes when its disks get other contents.
+        renews_generation_ids,
+        /// The search for a cycle in `after=` follows only VMs that the owner may name.
+        checks_start_order_by_owner,
+        /// A scheduled snapshot that falls due during a move is taken afterwards, not skipped.
+        postpones_snapshots_during_moves,
+        /// A complete disk can be cloned although the data of its image is gone.
+        clones_without_image,
+        /// A volume's error is cleared when a merge starts.
+        clears_errors_before_merges,
+        /// Backups record recovery points, and `ha=restore` acts on them.
+        has_recoveries,
+        /// A node without a hypervisor gets no disks.
+        keeps_disks_off_witnesses,
+        /// The directory `hostdevs` exists, and nodes report their devices.
+        has_hostdevs,
+        /// The uid of a disabled or confined user stays locked out after the user has lost it.
+        locks_out_released_uids,
+        /// The names in `env=` may contain `.` and `-`.
+        allows_punctuation_in_env,
+        /// Nodes report problems of their gateway and their network.
+        reports_network_health,
+        /// Nodes report a guest's file systems, what keeps it awake, and its pause for a storage move.
+        reports_guest_details,
+        /// A certificate records when it was first issued, and when its CA wants it renewed.
+        records_renewal_information,
+    }
+    RULES_SWEEPS {
+        /// An array takes input.
+        has_array_input,
+        /// A job records that a dependency has cancelled it, for `retry dependents=yes`.
+        marks_failed_dependencies,
+        /// The output of a job's earlier attempts is kept, and the job records their nodes.
+        keeps_earlier_attempts,
     }
 }

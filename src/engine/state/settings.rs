@@ -1,12 +1,12 @@
 //! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
 use super::archive::emit::switch_history;
-use super::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SNAPSHOTS};
+use super::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING};
 use super::{EventKind, ObjectKind, Quota, Reply, State, Subject};
 use crate::ingress::ExternalAccount;
 use crate::machine::transaction::Transaction;
 use crate::network::ALLOW_RULES_MAX;
-use crate::rules::RULES_VOLUME_LIFECYCLE;
+use crate::rules::{RULES_VOLUME_LIFECYCLE, Rules};
 use blixard_text::host::HostPattern;
 use blixard_text::{Refusal, size};
 use blixard_util::added;
@@ -66,12 +66,12 @@ pub struct ClusterSettings {
 
 impl ClusterSettings {
     /// The settings of a cluster that is created with these rules.
-    pub(super) fn of_new_cluster(rules: u8) -> ClusterSettings {
+    pub(super) fn of_new_cluster(rules: Rules) -> ClusterSettings {
         ClusterSettings {
             network_services: true,
-            private: rules >= RULES_SHARING,
-            restrict_low_ports: rules >= RULES_SHARING,
-            overlay_pools: rules >= RULES_SNAPSHOTS,
+            private: rules.starts_private(),
+            restrict_low_ports: rules.starts_private(),
+            overlay_pools: rules.starts_with_overlay_pools(),
             ..ClusterSettings::default()
         }
     }
@@ -167,7 +167,7 @@ impl State {
 
     /// Whether entries emit the archive's public rows.
     pub fn keeps_history(&self) -> bool {
-        self.rules() >= RULES_HISTORY && self.settings.history_keep_ms() > 0
+        self.rules().has_archive() && self.settings.history_keep_ms() > 0
     }
 }
 

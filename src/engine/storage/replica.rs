@@ -3,7 +3,7 @@
 use crate::failure::EngineFailure;
 use blixard_engine_log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
 use blixard_engine_state::entry::Effects;
-use blixard_engine_state::rules::RULES_POSITIONAL;
+use blixard_engine_state::rules::{RULES_POSITIONAL, Rules};
 use blixard_engine_state::{ArchiveRecord, ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
 use bytes::{BufMut, BytesMut};
 use serde::{Serialize, Serializer};
@@ -211,7 +211,7 @@ impl Replica {
 
     /// The watermark after the last record.
     pub(crate) fn watermark(&self) -> Watermark {
-        let digest = (self.state.rules() > RULES_POSITIONAL).then_some(self.digest);
+        let digest = (self.state.rules().number() > RULES_POSITIONAL).then_some(self.digest);
         Watermark { seq: self.seq, chain: self.chain, digest }
     }
 
@@ -233,9 +233,9 @@ impl Replica {
 }
 
 /// The rules of the state in a snapshot.
-pub fn snapshot_rules(snapshot: &Snapshot) -> Result<u8, String> {
+pub fn snapshot_rules(snapshot: &Snapshot) -> Result<Rules, String> {
     let (_chain, _digest, state) = split_snapshot(snapshot).map_err(|error| error.to_string())?;
-    State::decode_rules(state).map_err(|error| unreadable_snapshot(snapshot, error).to_string())
+    State::decode_rules(state).map(Rules::new).map_err(|error| unreadable_snapshot(snapshot, error).to_string())
 }
 
 /// The chain, the digest and the encoded state.

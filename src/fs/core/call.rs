@@ -7,7 +7,6 @@ use super::table::{CallFile, RequestContext};
 use super::verbs;
 use blixard_api::call::Line;
 use blixard_engine_state::State;
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::attrs::AttrLine;
 use blixard_text::{Code, Refusal};
@@ -38,7 +37,7 @@ pub(super) fn open(
 }
 
 pub(super) fn check_supported(state: &State, remedy: &str) -> Result<(), Refusal> {
-    if state.rules() < RULES_CALLS {
+    if !state.rules().has_calls() {
         let message = format!("call is not supported until every node is upgraded; {remedy}");
         return Err(Refusal::new(Code::Unsupported, message));
     }

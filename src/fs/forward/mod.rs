@@ -10,7 +10,6 @@ pub(super) mod peer_pool;
 use super::core::handles::OpenContext;
 use super::core::table::RequestContext;
 use blixard_api::document::CONFIRM_OFFSET;
-use blixard_engine_state::rules::RULES_STORED_INPUT;
 use blixard_engine_state::{DiskKey, Image, Node, NodeId, NodeRole, VmId, VolumeId};
 use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use blixard_ninep::client::{ClientError, ClientFile};
@@ -261,7 +260,7 @@ impl ForwardedFile {
     /// Passes on a request that does not use the cursor.
     async fn query(&self, request: StreamRequest, count: usize) -> Result<Bytes, Refusal> {
         // A node with older rules would take it for an ordinary read.
-        if self.open.server.state().rules() < RULES_STORED_INPUT {
+        if !self.open.server.state().rules().forwards_stream_queries() {
             return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
         }
         if request == StreamRequest::SizeEstimate && !self.node.is_live() {

@@ -10,7 +10,6 @@ use crate::access::open_quota::QuotaGuard;
 use crate::core::handles::{OpenContext, slice};
 use crate::core::table::RequestContext;
 use blixard_engine::storage::archive::{Archive, Query};
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal, attrs, sql};
@@ -131,7 +130,7 @@ impl Execution {
 
     async fn run(&self, open: &OpenContext, format: Format) -> Result<Output, Refusal> {
         let viewer = row_filter(open)?;
-        if open.server.state().rules() < RULES_HISTORY {
+        if !open.server.state().rules().has_archive() {
             return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
         }
         let query = Query { sql: attrs::utf8(&self.sql)?.to_owned(), viewer: viewer.clone() };

@@ -7,7 +7,6 @@ use crate::core::handles::OpenContext;
 use crate::core::qid::{QidParts, kind};
 use crate::forward;
 use blixard_engine_adapters::{AdapterError, JobOutput, OutputStream};
-use blixard_engine_state::rules::RULES_SWEEPS;
 use blixard_engine_state::{ExitKind, JobId, JobState, JobSummary, NodeId, State};
 use blixard_fs_tree::{Handle, OpenMode, StreamRequest, gone};
 use blixard_text::Refusal;
@@ -165,7 +164,7 @@ impl AttemptOutput {
 
     async fn node_of_earlier(&self, attempt: u64) -> Result<NodeId, Refusal> {
         let state = self.open.server.state();
-        if state.rules() < RULES_SWEEPS {
+        if !state.rules().keeps_earlier_attempts() {
             return Err(self.not_kept(attempt));
         }
         let node = match state.jobs.get(self.id()) {
@@ -185,7 +184,7 @@ impl AttemptOutput {
     fn open_remote(&self, node: NodeId, attempt: u64) -> Result<Arc<dyn Handle>, Refusal> {
         let (state, name) = (self.open.server.state(), self.which.name());
         // The other node may be at the next attempt by the time of the read. An older node has only its latest.
-        let can_name_attempt = state.rules() >= RULES_SWEEPS && has_directory(self.id(), attempt);
+        let can_name_attempt = state.rules().keeps_earlier_attempts() && has_directory(self.id(), attempt);
         let file = if can_name_attempt { format!("attempts/{attempt}/{name}") } else { name.to_owned() };
         forward::open_job_file(&self.open.request(&state), node, &file, self.mode)
     }

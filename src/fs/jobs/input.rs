@@ -9,7 +9,6 @@ use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use blixard_engine_agent::{InputRead, read_input};
-use blixard_engine_state::rules::RULES_STORED_INPUT;
 use blixard_engine_state::{Command, Conditions, InputMode, InputStep, JobId, JobVerb, State, TAIL_BYTES_MAX};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
@@ -80,7 +79,7 @@ impl InputFile {
         let job = self.job();
         let fits_tail =
             |state: &State| state.jobs.input(job).is_none_or(|tail| tail.len() + data.len() as u64 <= TAIL_BYTES_MAX);
-        let (has_rules, fits_tail) = (server.state().rules() >= RULES_STORED_INPUT, fits_tail(&server.state()));
+        let (has_rules, fits_tail) = (server.state().rules().stores_job_input(), fits_tail(&server.state()));
         let store = server.input_store().filter(|_| has_rules);
         let limit = if store.is_some() { STORED_WRITE_BYTES_MAX } else { LOGGED_WRITE_BYTES_MAX };
         if data.len() > limit {

@@ -10,7 +10,6 @@ use crate::core::table::RequestContext;
 use crate::core::verbs::{Attributes, DeferredCommand, Verb, VerbAction};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::tofu::{TofuVerb, WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteIntent};
 use blixard_engine_state::{Command, State};
 use blixard_fs_tree::OpenMode;
@@ -130,7 +129,7 @@ fn accept(given: &Attributes<'_>) -> Result<TofuVerb, Refusal> {
 
 /// Under older rules the id is ignored, and any lock refuses the change.
 fn held_lock(request: &RequestContext<'_>, given: &Attributes<'_>) -> Option<String> {
-    given.text("lock").filter(|id| !id.is_empty() && request.state.rules() >= RULES_VOLUMES).map(str::to_owned)
+    given.text("lock").filter(|id| !id.is_empty() && request.state.rules().checks_lock_on_rollback()).map(str::to_owned)
 }
 
 fn clear(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<Command, Refusal> {

@@ -2,7 +2,6 @@
 
 use crate::core::handles::OpenContext;
 use crate::core::server::Extension;
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::vm::session::Session;
 use blixard_engine_state::{Command, VmId};
 use blixard_text::{Code, Refusal};
@@ -47,7 +46,7 @@ pub(super) fn record(open: &OpenContext, session: Session) -> Result<(), Refusal
         recent.insert(key, Instant::now());
     }
     blixard_util::info!(%vm, user = open.caller.user, ?session, "started a session");
-    if open.server.state().rules() >= RULES_VOLUME_LIFECYCLE
+    if open.server.state().rules().records_sessions()
         && let Ok(slot) = log.pending.clone().try_acquire_owned()
     {
         let open = open.clone();

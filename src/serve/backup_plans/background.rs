@@ -3,7 +3,6 @@
 use super::{Purpose, Runner};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine_agent::until;
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::{ActualState, Command, Conditions, Principal, Vm, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
 use blixard_text::Refusal;
@@ -98,7 +97,7 @@ impl Runner {
 
     async fn stop_vm(&self, user: &str, vm: VmId, limit: Duration) -> Result<(), Refusal> {
         // A plain stop would only suspend a sleeper, whose guest has yet to flush its volumes.
-        let verb = if self.engine.state().rules() >= RULES_CALLS {
+        let verb = if self.engine.state().rules().has_calls() {
             VmVerb::ShutDown { grace_ms: None }
         } else {
             VmVerb::Stop { grace_ms: None }

@@ -12,7 +12,6 @@ use blixard_engine::Engine;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Progress, Selection};
 use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report, until};
 use blixard_engine_state::backup::{PlanReport, Task};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
 use blixard_fs::{BackgroundRequest, BackgroundRequests, Server};
 use blixard_fs_tree::Credential;
@@ -245,7 +244,7 @@ impl Runner {
                     (Ok(PlanReport::Ended { error }), _) => {
                         return error.map_or(Ok(text), |error| Err(io::Error::other(error)));
                     }
-                    (Ok(PlanReport::Warnings(_)), _) if self.engine.state().rules() < RULES_VOLUME_LIFECYCLE => {}
+                    (Ok(PlanReport::Warnings(_)), _) if !self.engine.state().rules().reports_plan_warnings() => {}
                     (Ok(progress), Purpose::Run(task, run)) => self.report(plan, (task, run), progress).await,
                     (Err(_), Purpose::Run(..)) => blixard_util::info!(plan = %plan.name, line, "a backup reports"),
                     (_, Purpose::Client | Purpose::Background(_)) => text.extend([&line, "\n"]),

@@ -6,7 +6,6 @@ use blixard_cluster::ca;
 use blixard_engine_agent::until;
 use blixard_engine_state::ObjectKind;
 use blixard_engine_state::ingress::{Certificate, Issuer, PlannedOrder};
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_util::blocking;
 use std::io;
 use std::path::Path;
@@ -116,7 +115,7 @@ async fn order(
     let mut issued = certificates.seal(name, issuer.clone(), pem).await?;
     if let Some(old) = &record.issued
         && old.issuer == *issuer
-        && state.rules() >= RULES_CALLS
+        && state.rules().records_renewal_information()
     {
         issued.first_from_ms = Some(old.first_from_ms.unwrap_or(old.from_ms));
     }

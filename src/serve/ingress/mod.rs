@@ -16,7 +16,6 @@ use blixard_engine::Engine;
 use blixard_engine_agent::{Agent, GuestConnection, IngressSockets, report, until};
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::ingress::{IngressReport, Listener, Site};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{Command, NodeId};
 use blixard_fs::{Admission, Server};
 use blixard_gateway::ingress::protocol::{Obstacle, Question, Route, Verdict, Visitor};
@@ -119,7 +118,7 @@ impl Ingress {
 
     async fn keep_certificates(self: Arc<Ingress>) -> Result<(), String> {
         let engine = &self.engine;
-        until(engine, || engine.state().rules() >= RULES_VOLUME_LIFECYCLE).await;
+        until(engine, || engine.state().rules().has_gateway()).await;
         if engine.state().ingress.listeners.get(&self.node).cloned().unwrap_or_default() != self.listener {
             let command = Command::Ingress(IngressReport::Listener(self.listener.clone()));
             report(engine, &[command]).await.map_err(|refusal| refusal.message)?;

@@ -3,7 +3,6 @@
 use crate::report::report;
 use blixard_engine::Engine;
 use blixard_engine_state::clocks::{ClockReport, IDLE_MS_MAX, WallClock};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::{Command, NodeId};
 use blixard_text::duration;
 use blixard_util::clock::{ClockSkew, FORWARD_STEP_MAX_MS};
@@ -37,7 +36,7 @@ pub(super) async fn report_changes(engine: &Engine, node: NodeId) {
     let reported = state.clocks.report_of(node);
     let current = next_report(reported, skew);
     let is_idle = state.nodes.iter().len() == 1 && skew.own_ms.saturating_sub(state.now().millis()) > IDLE_MS_MAX;
-    if state.rules() < RULES_VOLUME_LIFECYCLE || (current == reported && !is_idle) {
+    if !state.rules().reports_clocks() || (current == reported && !is_idle) {
         return;
     }
     drop(state);

@@ -10,7 +10,6 @@ use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::stats;
 use blixard_engine_log::DISK_RESERVE_BYTES;
-use blixard_engine_state::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING};
 use blixard_engine_state::{Command, HealthState, NodeId, NodePart, NodeProblem};
 use blixard_util::blocking;
 use std::path::PathBuf;
@@ -59,7 +58,7 @@ pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result
             // The problems of the daemon's previous run are replaced at once.
             let is_outdated = std::mem::take(&mut is_first_scan) && problems != reported;
             let has_changed = has_worse(&problems, reported) || has_other_network_problem(&problems, reported);
-            state.rules() >= RULES_MONITORING && (is_outdated || has_changed || better_scans >= RECOVERY_SCANS)
+            state.rules().has_node_health() && (is_outdated || has_changed || better_scans >= RECOVERY_SCANS)
         };
         if is_due {
             better_scans = 0;
@@ -109,7 +108,7 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
 }
 
 fn scan_gateway(parts: &NodeParts) -> Finding {
-    if parts.engine.state().rules() < RULES_CALLS {
+    if !parts.engine.state().rules().reports_network_health() {
         return None;
     }
     Some((HealthState::Degraded, parts.gateway.warning()?))
@@ -117,7 +116,7 @@ fn scan_gateway(parts: &NodeParts) -> Finding {
 
 /// The node still takes VMs, because many need no network, and its administrator may mend it at any moment.
 fn scan_network(parts: &NodeParts) -> Finding {
-    if parts.engine.state().rules() < RULES_CALLS {
+    if !parts.engine.state().rules().reports_network_health() {
         return None;
     }
     Some((HealthState::Degraded, parts.network.problems.borrow().clone()?))
@@ -141,7 +140,7 @@ async fn scan_shared_storage(parts: &NodeParts) -> Finding {
 
 /// A node without its archive still votes and runs guests, so it is only degraded.
 fn scan_archive(parts: &NodeParts) -> Finding {
-    let archive = parts.engine.archive().filter(|_| parts.engine.state().rules() >= RULES_HISTORY)?;
+    let archive = parts.engine.archive().filter(|_| parts.engine.state().rules().has_archive())?;
     Some((HealthState::Degraded, archive.status().condition.fault()?))
 }
 

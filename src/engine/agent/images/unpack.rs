@@ -9,7 +9,6 @@ use blixard_engine::storage::blobs::StagedBlob;
 use blixard_engine_host::command::package;
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
 use blixard_engine_state::image::{ContainerInfo, IMAGE_BYTES_MAX};
-use blixard_engine_state::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use blixard_engine_state::{DiskFormat, DiskImage};
 use blixard_engine_volumes::dir::format::{self, DetectedFormat};
 use blixard_text::Refusal;
@@ -160,7 +159,7 @@ impl Layer<'_> {
     }
 
     async fn convert_container(&self, tag: Option<&str>) -> Result<Unpacked, Refusal> {
-        if self.store.engine.state().rules() < RULES_VOLUMES {
+        if !self.store.engine.state().rules().has_container_images() {
             return Err(invalid("a container image needs every node to be upgraded first"));
         }
         let output = self.store.blobs.temp_file().map_err(storage_error)?;
@@ -181,7 +180,7 @@ impl Layer<'_> {
                 other => invalid(other),
             })?;
         let info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
-        let container = (self.store.engine.state().rules() >= RULES_VOLUME_LIFECYCLE).then(|| Arc::new(info));
+        let container = (self.store.engine.state().rules().has_container_services()).then(|| Arc::new(info));
         let blob =
             stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await?;
         Ok(Unpacked { virtual_bytes: blob.size_bytes, blob, format: DiskFormat::Oci, container })

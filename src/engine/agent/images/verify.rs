@@ -4,7 +4,6 @@ use super::checksum::hash_file;
 use crate::report::report;
 use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{Command, NodeId, Vm};
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -63,7 +62,7 @@ impl ImageVerifier {
             return Ok(true);
         }
         blixard_util::error!(image = name, "this node's copy of the image is damaged");
-        let damaged = self.engine.state().rules() >= RULES_VOLUMES;
+        let damaged = self.engine.state().rules().reports_damaged_images();
         let lost = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: false, damaged };
         report(&self.engine, &[lost]).await.map(|()| false)
     }

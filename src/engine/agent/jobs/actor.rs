@@ -9,7 +9,6 @@ use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
 use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
 use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
-use blixard_engine_state::rules::RULES_SWEEPS;
 use blixard_engine_state::{
     ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState, JobSummary,
 };
@@ -84,7 +83,7 @@ impl JobActor {
         let state = self.shared.engine.state();
         let (summary, resident) = (state.jobs.summary(self.id), state.jobs.get(self.id).cloned());
         // After a rollback, an older release could not remove saved output.
-        let saves_output = state.rules() >= RULES_SWEEPS;
+        let saves_output = state.rules().keeps_earlier_attempts();
         drop(state);
         if saves_output {
             self.keep_output_of(summary.map_or(0..0, JobSummary::earlier_attempts)).await?;

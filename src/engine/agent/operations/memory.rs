@@ -3,7 +3,7 @@
 
 use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::{Instance, SavedGuest};
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
+use blixard_engine_state::rules::Rules;
 use blixard_engine_state::{MemoryFile, SavedMemory, SnapshotId};
 use blixard_engine_volumes::{Result, VolumeDriver, VolumeError, VolumeRef};
 use blixard_text::hex;
@@ -61,12 +61,12 @@ pub(crate) async fn save(
     id: SnapshotId,
     instance: &dyn Instance,
     hardware: &Hardware,
-    rules: u8,
+    rules: Rules,
 ) -> Result<MemoryFile> {
     let (socket, other_end) = UnixStream::pair()?;
     let header = Bytes::from(serde_json::to_string(hardware).map_err(io::Error::from)? + "\n");
     let limit = hardware.ram_bytes() + hardware.ram_bytes() / 256 + DEVICE_BYTES_MAX;
-    let mut hash = Checksum::new(rules >= RULES_VOLUME_LIFECYCLE);
+    let mut hash = Checksum::new(rules.checks_memory_with_xxh3());
     let header_sha256 = hex(Sha256::digest(&header));
     let mut bytes = 0;
     let failed = CancellationToken::new();

@@ -11,7 +11,6 @@ use blixard_engine::Engine;
 use blixard_engine_host::passthrough::vfio::HeldGroups;
 use blixard_engine_host::passthrough::{DeviceWatch, PassthroughError, Root, off_thread};
 use blixard_engine_state::hostdev::{HostDevice, HostdevProblem};
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::{Command, NodeId, VmId, VmReport};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -32,7 +31,7 @@ pub(super) struct Reconciler {
 
 impl Reconciler {
     pub(super) async fn run(&self) -> Result<(), String> {
-        until(&self.engine, || self.engine.state().rules() >= RULES_CALLS).await;
+        until(&self.engine, || self.engine.state().rules().has_hostdevs()).await;
         let watch = DeviceWatch::open().map_err(|error| error.to_string())?;
         loop {
             let plan = self.plan();

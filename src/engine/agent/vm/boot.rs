@@ -7,7 +7,6 @@ use blixard_engine_adapters::JobBootImage;
 use blixard_engine_hypervisor::{
     Boot, CpuSpec, DeviceKind, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, LaunchSpec, VarStore,
 };
-use blixard_engine_state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard_engine_state::vm::device::BootOrder;
 use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::{Companion, VolumeError};
@@ -73,7 +72,7 @@ async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage,
     if let Some(name) = &vm.name {
         kernel.cmdline += &format!(" blixard.host={name}");
     }
-    if shared.engine.state().rules() >= RULES_VOLUME_LIFECYCLE {
+    if shared.engine.state().rules().has_container_services() {
         kernel.cmdline += " blixard.service";
     }
     Ok(kernel)

@@ -4,7 +4,6 @@
 use super::guest_clock;
 use crate::AgentShared;
 use blixard_engine_hypervisor::Instance;
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::vm::file_systems::{FileSystem, percent};
 use blixard_engine_state::{ActualState, Command, Vm, VmReport};
 use blixard_guest::usage::FileSystemUsage;
@@ -63,7 +62,7 @@ async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) 
 
 async fn report_file_systems(shared: &AgentShared, vm: &Vm, file_systems: &[FileSystemUsage]) {
     let measured = Vec::from_iter(file_systems.iter().map(file_system));
-    if shared.engine.state().rules() >= RULES_CALLS && vm.file_systems_after(&measured).is_some() {
+    if shared.engine.state().rules().reports_guest_details() && vm.file_systems_after(&measured).is_some() {
         let report = VmReport::FileSystems(measured);
         let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;
     }

@@ -9,7 +9,6 @@ use crate::volumes::{Occasion, device_name};
 use blixard_engine_hypervisor::{
     BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec, VcpuState,
 };
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::{
     Disk, DiskKey, MovePhase, MoveReport, ObjectKind, OperationKind, State, StorageMove, Vm, VmId, VmReport,
 };
@@ -193,7 +192,7 @@ impl Mover<'_> {
         volumes.admit_writer(self.vm, &[(target, DISK)]).await?;
         block.mirror(&self.device, self.moving.copy).await?;
         // The report comes first: a dead daemon could not explain the pause, and without a quorum the guest runs on.
-        if self.shared.engine.state().rules() >= RULES_CALLS {
+        if self.shared.engine.state().rules().reports_guest_details() {
             self.report(MoveReport::Paused(true)).await?;
         }
         block.prepare_switch().await?;

@@ -3,7 +3,6 @@
 use super::search::found_snapshots;
 use super::{Holding, Occasion, Volumes};
 use blixard_engine_hypervisor::{BlockSource, HypervisorError};
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{Contents, Disk, DiskKey, Vm, VmReport, VolumeReport};
 use blixard_engine_volumes::{
     Access, Companion, Label, Labelled, Layout, Origin, Place, Result, VolumeError, VolumeRef,
@@ -82,7 +81,7 @@ impl Volumes {
 
     /// Returns the error of the start.
     async fn report_missing(&self, vm: &Vm, volume: &VolumeRef, reason: String) -> Result<VolumeError> {
-        if self.engine.state().rules() < RULES_VOLUMES {
+        if !self.engine.state().rules().tracks_disk_contents() {
             return Ok(VolumeError::Missing(format!(
                 "{reason}; restore it, then start the vm; if it is lost, remove {} first, and the next start creates \
                  an empty disk",
@@ -100,7 +99,7 @@ impl Volumes {
 
     async fn reconcile_snapshots(&self, vm: &Vm, disk: &Disk, layout: Layout) -> Result<()> {
         let snapshots = found_snapshots(disk, layout.snapshots);
-        if self.engine.state().rules() < RULES_VOLUMES {
+        if !self.engine.state().rules().tracks_disk_contents() {
             let lost = disk.layers.iter().copied().find(|id| snapshots.iter().all(|found| found.id != *id));
             let missing =
                 |id| VolumeError::Missing(format!("the layer of snapshot {id} is missing: restore that file"));

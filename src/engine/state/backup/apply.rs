@@ -4,7 +4,7 @@ use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, R
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::job::cron;
 use crate::machine::transaction::Transaction;
-use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::vm::ERROR_BYTES_MAX;
 use crate::vm::lifecycle::store_vm;
 use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
@@ -82,7 +82,7 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
         _ => tx.state.plans.named(name)?.clone(),
     };
     let id = plan.id;
-    if matches!(verb, PlanVerb::Start(_) | PlanVerb::Resume) && tx.has_volume_lifecycle() {
+    if matches!(verb, PlanVerb::Start(_) | PlanVerb::Resume) && tx.rules().fails_plans_without_node() {
         plan.check_has_node(tx.state)?;
     }
     match verb {
@@ -122,7 +122,7 @@ pub(crate) fn plan_verb(tx: &mut Transaction<'_>, name: &str, verb: &PlanVerb) -
 
 /// A run that no node could ever start fails at once.
 fn store_plan(tx: &mut Transaction<'_>, mut plan: Plan) {
-    if tx.has_volume_lifecycle()
+    if tx.rules().fails_plans_without_node()
         && let Err(refusal) = plan.check_has_node(tx.state)
     {
         end(tx, &mut plan, Task::Backup, Some(&refusal.message));
@@ -161,7 +161,7 @@ fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<Plan, Refusal> {
         created: tx.cx.now,
         changed: tx.cx.now,
         changed_seq: 0,
-        keeps_in_schedule_zone: tx.has_volume_lifecycle(),
+        keeps_in_schedule_zone: tx.rules().prunes_in_schedule_zone(),
         warnings: Vec::new(),
     })
 }
@@ -263,7 +263,7 @@ fn record(tx: &Transaction<'_>, vm: &mut Vm, plan: &Plan, run: u64, error: Optio
     let (mut last_success_ms, mut point) = earlier.map_or((None, None), |old| (old.last_success_ms, old.point));
     if error.is_none() {
         last_success_ms = Some(tx.cx.now.millis());
-        point = (tx.state.rules() >= RULES_CALLS).then(|| RecoveryPoint::of(tx.state, plan, vm).into());
+        point = (tx.rules().has_recoveries()).then(|| RecoveryPoint::of(tx.state, plan, vm).into());
     }
     vm.backups.push(BackupRecord {
         plan: plan.id,

@@ -28,7 +28,7 @@ impl NamedVolume {
 }
 
 pub(crate) fn record_new_owner(tx: &mut Transaction<'_>, entry: (String, Arc<str>)) {
-    if !tx.has_volume_lifecycle() {
+    if !tx.rules().records_owner_changes() {
         return;
     }
     let OwnerChanges(changes) = &mut tx.state.owner_changes;

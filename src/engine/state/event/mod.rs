@@ -420,6 +420,11 @@ impl fmt::Display for Event {
     }
 }
 
+/// True if one of the events is a raise of the rules.
+pub fn has_rules_raise(events: &[Event]) -> bool {
+    events.iter().any(|event| matches!(event.kind, EventKind::RulesRaised(_)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -165,7 +165,7 @@ impl Job {
 impl State {
     /// The format in which this state is stored.
     pub fn format(&self) -> u8 {
-        state_format(self.rules())
+        state_format(self.rules().number())
     }
 
     /// Checks the first byte of a state for a node that supports the rules up to `newest`.
@@ -175,7 +175,7 @@ impl State {
 
     /// Checks that a node that supports the rules up to `newest` can use this state.
     pub fn check_rules_upto(&self, newest: u8) -> Result<(), DecodeError> {
-        check_rules(self.rules(), newest)
+        check_rules(self.rules().number(), newest)
     }
 
     /// The bytes for a snapshot: the format, the SHA-256 of the body, and the body.

@@ -20,7 +20,7 @@ pub(super) fn insert_job(tx: &mut Transaction<'_>, job: Job, failed: Option<JobI
     store_job(tx, job, EventKind::Created);
     let with_failed_dependency = failed.and_then(|failed| Some((failed, Job::clone(tx.state.jobs.get(id)?))));
     if let Some((failed, mut job)) = with_failed_dependency {
-        let change = job.dependency_finished(failed, false, tx.state.rules());
+        let change = job.dependency_finished(failed, false, tx.rules());
         apply_job_change(tx, job, change);
     }
 }

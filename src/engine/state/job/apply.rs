@@ -17,7 +17,6 @@ use crate::family::inherit;
 use crate::job::spec::syntax::check_env_rules;
 use crate::machine::transaction::Transaction;
 use crate::network::named_hosts;
-use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{
     AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
@@ -35,9 +34,9 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     if let Some(parent) = tx.guest() {
         spec = inherit::job(tx.state, parent, spec)?;
     }
-    check_env_rules(&spec.env, tx.state.rules())?;
+    check_env_rules(&spec.env, tx.rules())?;
     spec.check()?;
-    spec.check_array_request(tx.state.rules())?;
+    spec.check_array_request(tx.rules())?;
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
@@ -162,7 +161,7 @@ pub(crate) fn append_job_input(tx: &mut Transaction<'_>, id: JobId, bytes: &[u8]
     let added_bytes = bytes.len() as u64;
     check_input_limit(tx.state.jobs.input_bytes(id) + added_bytes)?;
     if input.len() + added_bytes > TAIL_BYTES_MAX {
-        let remedy = match tx.state.rules() < RULES_STORED_INPUT {
+        let remedy = match !tx.rules().stores_job_input() {
             true => "until every node is upgraded (rules 18), which raises it to 1 GiB",
             false => "in the log",
         };

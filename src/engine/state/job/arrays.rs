@@ -13,7 +13,7 @@ use super::eviction::remove_evicted_job;
 use super::lifecycle::{apply_job_change, change_each_job, charge_job_changes, store_job};
 use super::retry::{check_input_is_kept, retry_without_parent};
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_SWEEPS;
+use crate::rules::{RULES_SWEEPS, Rules};
 use crate::{EventKind, InputMode, Job, JobId, JobInput, JobSpec, JobState, Jobs, Reply};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -109,14 +109,14 @@ impl Job {
 
 impl JobSpec {
     /// The checks of a submitted spec that a member's spec need not pass.
-    pub(super) fn check_array_request(&self, rules: u8) -> Result<(), Refusal> {
+    pub(super) fn check_array_request(&self, rules: Rules) -> Result<(), Refusal> {
         if self.count.is_none() && self.extras.running_max.is_some() {
             return Err(Refusal::invalid(
                 "invalid running-max=: it limits the members of an array; add count=, or set the limit on a queue",
             ));
         }
         // `Command::since` cannot decide this, because older logs have such requests and refused them with EINVAL.
-        if self.count.is_some() && self.input != InputMode::None && rules < RULES_SWEEPS {
+        if self.count.is_some() && self.input != InputMode::None && !rules.has_array_input() {
             return Err(Refusal::invalid(format!(
                 "invalid count=: an array takes no input until every node is upgraded (rules {RULES_SWEEPS})"
             )));

@@ -144,7 +144,7 @@ pub(crate) fn notify_dependents(tx: &mut Transaction<'_>) {
             let Some(mut job) = tx.state.jobs.get(dependent).map(|job| Job::clone(job)) else { continue };
             let change = match job.array {
                 Some(_) => job.member_ended(ended),
-                None => job.dependency_finished(id, ended == JobState::Succeeded, tx.state.rules()),
+                None => job.dependency_finished(id, ended == JobState::Succeeded, tx.rules()),
             };
             apply_job_change(tx, job, change);
         }

@@ -59,7 +59,7 @@ use super::{
     ArrayCounts, DependencyCondition, Event, EventKind, History, JobId, JobRequest, JobSpec, MatchedRule, NodeId,
     Subject,
 };
-use crate::rules::RULES_SWEEPS;
+use crate::rules::Rules;
 use crate::support::keyword_enum::words;
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -350,7 +350,7 @@ impl Job {
     }
 
     /// Records that a dependency has finished.
-    pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool, rules: u8) -> JobChange {
+    pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool, rules: Rules) -> JobChange {
         if self.state != JobState::Pending || self.unmet_deps == 0 {
             return JobChange::Unchanged;
         }
@@ -361,7 +361,7 @@ impl Job {
                 ERROR_BYTES_MAX,
             ));
             self.unmet_deps = 0;
-            if rules >= RULES_SWEEPS {
+            if rules.marks_failed_dependencies() {
                 self.stop_reason = Some(JobStopReason::DependencyFailed);
             }
             return self.finish(JobState::Cancelled);

@@ -1,14 +1,14 @@
 //! What a restore from a backup does to jobs.
 
 use super::table::JobCounts;
-use crate::rules::RULES_SWEEPS;
+use crate::rules::Rules;
 use crate::{Job, JobId, JobStopReason, Jobs, Queues};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
 impl Jobs {
     /// Cancels the unfinished jobs, because their outcome is unknown. Recurring jobs continue.
-    pub(crate) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime, rules: u8) {
+    pub(crate) fn restore(&mut self, queues: &mut Queues, seq: u64, now: HybridTime, rules: Rules) {
         let Jobs { all, last_id, inputs, dead, mut evicted, .. } = std::mem::take(self);
         evicted.change_all(|job| job.reset_after_restore(seq, now));
         *self = Jobs { all: all.clone(), last_id, inputs, dead, evicted, ..Jobs::default() };
@@ -24,7 +24,7 @@ impl Jobs {
                 let had_dependencies = job.array.is_none() && job.unmet_deps > 0;
                 let event = job.reset_after_restore(now);
                 // Those are cancelled too, and `retry dependents=yes` on them must find this job.
-                if had_dependencies && job.state.is_final() && rules >= RULES_SWEEPS {
+                if had_dependencies && job.state.is_final() && rules.marks_failed_dependencies() {
                     job.stop_reason = Some(JobStopReason::DependencyFailed);
                 }
                 job.record_change(seq, now, &event);

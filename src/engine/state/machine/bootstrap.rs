@@ -3,7 +3,7 @@
 use crate::archive::emit::switch_history;
 use crate::machine::transaction::Transaction;
 use crate::network::apply::create_pool;
-use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING, RULES_SHARING};
+use crate::rules::Rules;
 use crate::{
     ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
 };
@@ -31,30 +31,30 @@ pub(crate) fn bootstrap(
     tx.state.cluster = Some(cluster.to_owned());
     let (now, seq) = (tx.cx.now, tx.cx.seq);
     if let Some(rules) = rules {
-        (tx.state.rules, tx.state.settings) = (Some(rules), ClusterSettings::of_new_cluster(rules).into());
+        (tx.state.rules, tx.state.settings) = (Some(rules), ClusterSettings::of_new_cluster(Rules::new(rules)).into());
         switch_history(tx);
     }
-    let first = Node { entry_format: tx.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };
+    let first = Node { entry_format: tx.rules().number(), ..Node::new(FIRST_NODE, node, now, seq) };
     tx.state.nodes.insert(first);
     // Empty directories get the cluster's creation time.
     [ObjectKind::Vm, ObjectKind::Image, ObjectKind::Job, ObjectKind::Queue, ObjectKind::Adapter]
         .into_iter()
         .for_each(|kind| tx.cx.touch_members(kind));
-    if tx.state.rules() >= RULES_SHARING {
+    if tx.rules().has_secrets() {
         tx.cx.touch_members(ObjectKind::Secret);
     }
-    if tx.state.rules() >= RULES_MONITORING {
+    if tx.rules().has_hooks() {
         tx.cx.touch_members(ObjectKind::Hook);
     }
-    if tx.state.rules() >= RULES_HISTORY {
+    if tx.rules().has_workspaces() {
         tx.cx.touch_members(ObjectKind::Workspace);
     }
-    if tx.moment().has_volumes {
+    if tx.rules().has_named_volumes() {
         [ObjectKind::Volume, ObjectKind::Storage, ObjectKind::Plan]
             .into_iter()
             .for_each(|kind| tx.cx.touch_members(kind));
     }
-    if tx.state.rules() >= RULES_CALLS {
+    if tx.rules().has_hostdevs() {
         tx.cx.touch_members(ObjectKind::Hostdev);
     }
     tx.cx.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);

@@ -1,6 +1,7 @@
 //! The part of a transaction that every handler gets: the entry's position, time and submitter, and an event sink.
 
 use crate::archive::EventRow;
+use crate::rules::Rules;
 use crate::{
     ArchiveRecord, CallId, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject, VmId,
     VolumeId,
@@ -23,7 +24,7 @@ pub(crate) struct Context {
     /// Whether the entry emits the archive's public rows.
     pub(crate) keeps_history: bool,
     /// The rules that were in force when the entry began.
-    pub(crate) rules: u8,
+    pub(crate) rules: Rules,
     /// The user whose command is running. None for an agent, and for what the cluster does by itself.
     pub(crate) actor: Option<Arc<str>>,
     /// The volumes that may have to follow a change, and the VMs whose volumes have changed.
@@ -47,7 +48,7 @@ impl Context {
             node: entry.node,
             boot: entry.boot,
             keeps_history: false,
-            rules: crate::rules::RULES_POSITIONAL,
+            rules: Rules::FIRST,
             actor: None,
             unsettled_volumes: BTreeSet::new(),
             unsettled_vms: BTreeSet::new(),

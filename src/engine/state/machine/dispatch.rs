@@ -78,7 +78,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
     // Before the commands, so that expired uploads do not count against the limits.
     expire_workspaces(tx);
     expire_operations(tx)?;
-    if matches!(tx.by, Principal::User(_)) && tx.cx.keeps_history && tx.has_volume_lifecycle() {
+    if matches!(tx.by, Principal::User(_)) && tx.cx.keeps_history && tx.rules().records_actors() {
         tx.cx.actor = Some(tx.user().into());
     }
     let replies = match commands {

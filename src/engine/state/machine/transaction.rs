@@ -2,7 +2,7 @@
 
 use crate::Guest;
 use crate::machine::context::Context;
-use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::Rules;
 use crate::{ANONYMOUS_USER, AccessTarget, Permission, Principal, State};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
@@ -24,13 +24,12 @@ pub(crate) struct Transaction<'t> {
 pub(crate) struct Moment {
     pub(crate) seq: u64,
     pub(crate) now: HybridTime,
-    /// True if the rules for volumes are in force.
-    pub(crate) has_volumes: bool,
+    pub(crate) rules: Rules,
 }
 
 impl<'t> Transaction<'t> {
     pub(crate) fn moment(&self) -> Moment {
-        Moment { seq: self.cx.seq, now: self.cx.now, has_volumes: self.state.rules() >= RULES_VOLUMES }
+        Moment { seq: self.cx.seq, now: self.cx.now, rules: self.rules() }
     }
 
     /// Tries something on a copy of the state, because a refusal may leave a state half changed.
@@ -39,8 +38,8 @@ impl<'t> Transaction<'t> {
         attempt(&mut Transaction { state: &mut state, cx: &mut self.cx.scratch(), by: self.by, jobs_changed: 0 })
     }
 
-    pub(crate) fn has_volume_lifecycle(&self) -> bool {
-        self.state.rules() >= RULES_VOLUME_LIFECYCLE
+    pub(crate) fn rules(&self) -> Rules {
+        self.state.rules()
     }
 
     /// The user who submitted the entry.

@@ -10,10 +10,10 @@ use blixard_text::Refusal;
 /// Raises the rules to the highest number that every node supports.
 pub(crate) fn raise_rules(tx: &mut Transaction<'_>) {
     let supported = tx.state.nodes.iter().map(|node| node.entry_format).min();
-    if let Some(rules) = supported.filter(|rules| *rules > tx.state.rules()) {
-        let had_volumes = tx.moment().has_volumes;
+    if let Some(rules) = supported.filter(|rules| *rules > tx.rules().number()) {
+        let tracked_contents = tx.rules().tracks_disk_contents();
         tx.state.rules = Some(rules);
-        if tx.moment().has_volumes && !had_volumes {
+        if tx.rules().tracks_disk_contents() && !tracked_contents {
             adopt_volume_rules(tx);
         }
         switch_history(tx);
@@ -23,7 +23,7 @@ pub(crate) fn raise_rules(tx: &mut Transaction<'_>) {
 
 /// Refuses a command that needs newer rules. The first entry of a cluster sets them.
 pub(crate) fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
-    let rules = tx.state.rules();
+    let rules = tx.rules().number();
     // `since` visits every attribute, which an upgraded cluster is spared.
     if rules >= ENTRY_FORMAT || command.since() <= rules || matches!(command, Command::Init { .. }) {
         return Ok(());

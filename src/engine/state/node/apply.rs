@@ -234,7 +234,7 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     tx.state.scheduler.forget_node(node.id);
     drop_devices_of(tx, node.id);
     tx.state.nodes.remove(tx.cx, node);
-    if tx.has_volume_lifecycle() {
+    if tx.rules().forgets_reports_of_removed_nodes() {
         fail_runs_on_removed_node(tx, &node.name);
         report_clock(tx, node.id, ClockReport::default());
     }

@@ -61,7 +61,7 @@ impl Node {
 impl State {
     /// The health of the node's worst part. It is unknown while the node is down or lost, or cannot report it yet.
     pub fn node_health(&self, node: &Node) -> HealthState {
-        if node.is_live() && self.rules() >= RULES_MONITORING { worst(&node.problems) } else { HealthState::Unknown }
+        if node.is_live() && self.rules().has_node_health() { worst(&node.problems) } else { HealthState::Unknown }
     }
 }
 

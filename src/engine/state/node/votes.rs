@@ -11,7 +11,6 @@
 
 use super::membership::NODES_MAX;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_STORED_INPUT;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{Command, Node, NodeRole, NodeScheduleState, Nodes, ObjectKind, RaftId, Reply, State};
 use blixard_text::Refusal;
@@ -131,7 +130,7 @@ impl State {
         let voters = self.nodes.iter().filter(|other| other.role == NodeRole::Voter || self.nodes.may_vote(other));
         let is_voter = self.should_vote(node) && self.nodes.may_vote(node) && self.nodes.is_known_voter(node);
         // An older release would not revoke an unbounded lease after a downgrade.
-        self.rules() >= RULES_STORED_INPUT && is_voter && voters.take(3).count() <= 2
+        self.rules().allows_unbounded_leases() && is_voter && voters.take(3).count() <= 2
     }
 
     /// Whether the node should be a voter. A leaving node should not, once it is empty.

@@ -4,7 +4,7 @@
 //! `tests/state/operations` lists the result for every pair.
 
 use super::OperationKind::{self, *};
-use crate::rules::RULES_VOLUMES;
+use crate::rules::Rules;
 use crate::{DiskJob, Operation, SnapshotId, State, Vm, VmId, Work};
 use blixard_text::{Code, Refusal};
 
@@ -33,7 +33,7 @@ fn moves(kind: OperationKind) -> bool {
 }
 
 /// True if `requested` is admitted despite a conflict, because it waits for `held`, replaces it or is a step of it.
-fn may_follow(requested: OperationKind, held: OperationKind, rules: u8) -> bool {
+fn may_follow(requested: OperationKind, held: OperationKind, rules: Rules) -> bool {
     match (requested, held) {
         (RemoveSnapshot, Snapshot | RemoveSnapshot | Revert | Clone) => true,
         (_, GrowDisk) => !matches!(requested, Migrate | MoveStorage),
@@ -42,12 +42,12 @@ fn may_follow(requested: OperationKind, held: OperationKind, rules: u8) -> bool 
         (Devices, Devices | RemoveSnapshot | Clone | WriteDisk | MoveDisk) => true,
         (RemoveSnapshot | WriteDisk | GrowDisk | MoveDisk, Devices) => true,
         (WriteDisk, Restore) => true,
-        (GrowDisk, Relocate) => rules < RULES_VOLUMES,
+        (GrowDisk, Relocate) => !rules.admits_relocation_size(),
         _ => false,
     }
 }
 
-fn conflicts(requested: OperationKind, held: OperationKind, rules: u8) -> bool {
+fn conflicts(requested: OperationKind, held: OperationKind, rules: Rules) -> bool {
     let overlaps = moves(requested) || moves(held) || claims(requested).iter().any(|part| claims(held).contains(part));
     overlaps && !may_follow(requested, held, rules)
 }
@@ -162,7 +162,7 @@ pub(super) fn check_present(vm: &Vm) -> Result<(), Refusal> {
 
 fn check_node_up(state: &State, vm: &Vm) -> Result<(), Refusal> {
     match vm.node.and_then(|id| state.nodes.get(id)) {
-        Some(node) if !node.is_live() && state.rules() >= RULES_VOLUMES => Err(Refusal::new(
+        Some(node) if !node.is_live() && state.rules().refuses_operations_on_down_nodes() => Err(Refusal::new(
             Code::HostDown,
             format!("the host is down: {} is on node '{}'; try again when it is back", vm.display_name(), node.name),
         )),

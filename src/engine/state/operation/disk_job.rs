@@ -173,14 +173,14 @@ impl Vm {
             }
             DiskJob::Revert(id) => {
                 let name = name_of(id);
-                self.revert_last_boot(id, tx.state.rules());
-                self.revert_memory(id, tx.state.rules());
+                self.revert_last_boot(id, tx.rules());
+                self.revert_memory(id, tx.rules());
                 self.renew_generation_id(tx);
                 DiskJobEvent::Reverted.with(&name)
             }
             DiskJob::CloneFrom { vm, snapshot } => {
                 self.volume.is_unfinished_clone = false;
-                if tx.moment().has_volumes {
+                if tx.rules().tracks_disk_contents() {
                     self.volume.contents = Contents::Present;
                     if stored_bytes > 0 {
                         self.add_shared_layer(tx, snapshot, stored_bytes);

@@ -75,7 +75,9 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
     saved.check()?;
     let owner = match saved.owner.as_deref() {
         // The next user of that name would inherit the VM.
-        Some(deleted) if tx.has_volume_lifecycle() && tx.state.users.named(deleted).is_none() => tx.user(),
+        Some(deleted) if tx.rules().restores_for_existing_users() && tx.state.users.named(deleted).is_none() => {
+            tx.user()
+        }
         Some(owner) if tx.is_by_admin() => owner,
         _ => tx.user(),
     };
@@ -112,9 +114,9 @@ pub(super) fn begin_in_place(
         vm.spec = VmSpec { expires_ms: None, expire_volumes: None, ..VmSpec::clone(&vm.spec) }.into();
     }
     begin(tx, &mut vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
-    if keeps_disk && tx.has_volume_lifecycle() {
+    if keeps_disk && tx.rules().checks_memory_on_volume_restore() {
         // A suspended guest would resume with a cache that is newer than its volumes.
-        vm.check_fits_memory(tx.state.rules())?;
+        vm.check_fits_memory(tx.rules())?;
     }
     store_vm(tx, vm, EventKind::Restoring);
     Ok(id)
@@ -216,7 +218,7 @@ pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -
         vm.name = Some(name.into());
     }
     if !restore.keeps_disk {
-        vm.outdate_last_boot(tx.state.rules());
+        vm.outdate_last_boot(tx.rules());
     }
     vm.renew_generation_id(tx);
     vm.volume_is_back("restored");

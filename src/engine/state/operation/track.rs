@@ -2,7 +2,6 @@
 
 use super::admit::check_not_read;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_VOLUME_LIFECYCLE;
 use crate::scheduler::capacity::capacity_freed;
 use crate::{ObjectKind, OperationKind, Snapshot, SnapshotPhase, State, Vm, Work};
 
@@ -46,7 +45,8 @@ impl Vm {
     pub(crate) fn unused_snapshots(&self, state: &State) -> impl Iterator<Item = &Snapshot> {
         // A plan can give up its snapshot at any time, but the layers must not change on their way to another node.
         let moves = [OperationKind::Migrate, OperationKind::MoveDisk, OperationKind::Relocate];
-        let must_wait = state.rules() >= RULES_VOLUME_LIFECYCLE && moves.iter().any(|kind| self.operations.has(*kind));
+        let must_wait =
+            state.rules().keeps_layers_during_moves() && moves.iter().any(|kind| self.operations.has(*kind));
         self.volume.snapshots.iter().filter(move |snapshot| {
             let is_removable = snapshot.phase == SnapshotPhase::Ready && !self.volume.is_missing() && !must_wait;
             snapshot.is_disposable() && is_removable && check_not_read(state, self, Some(snapshot.id)).is_ok()

@@ -99,7 +99,7 @@ pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransiti
     }
     check_replaceable(tx.state, vm)?;
     let mut written = vm.clone();
-    written.volume.is_self_contained = tx.moment().has_volumes;
+    written.volume.is_self_contained = tx.rules().tracks_disk_contents();
     written.volume.snapshots.clear();
     let placed =
         place(tx.state, &written, None).or_else(|_no_capacity| place(tx.state, &written.as_disk_only(), None))?;
@@ -127,7 +127,7 @@ pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, write: &DiskWrite) -> 
             vm.operations.end(OperationKind::WriteDisk, Ok(()));
             vm.operations.last.disk_write = Some(DiskWrite::new(DiskWriteStatus::Done));
             vm.renew_generation_id(tx);
-            if tx.moment().has_volumes {
+            if tx.rules().tracks_disk_contents() {
                 vm.volume.contents = Contents::Present;
                 vm.volume.found_as = None;
                 vm.volume.is_self_contained = true;

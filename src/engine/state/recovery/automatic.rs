@@ -5,7 +5,6 @@
 use super::apply::begin;
 use super::{Automatic, Choices, Outcome};
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_CALLS;
 use crate::vm::lifecycle::store_vm;
 use crate::{EventKind, HaPolicy, Node, OperationKind, Vm};
 use blixard_text::time::rfc3339;
@@ -22,7 +21,7 @@ pub(crate) fn lease_renewed(tx: &mut Transaction<'_>) {
 
 /// Takes the next step for each VM on a lost node.
 pub(crate) fn settle(tx: &mut Transaction<'_>) {
-    if tx.state.rules() < RULES_CALLS {
+    if !tx.rules().has_recoveries() {
         return;
     }
     for node in Vec::from_iter(tx.state.nodes.iter().filter(|node| node.lease.expired).cloned()) {

@@ -76,7 +76,7 @@ fn replace_first_disk(tx: &mut Transaction<'_>, vm: &mut Vm, recovery: &Recovery
     vm.volume.found_as = None;
     vm.volume.is_self_contained = true;
     vm.volume.is_unfinished_clone = false;
-    vm.outdate_last_boot(tx.state.rules());
+    vm.outdate_last_boot(tx.rules());
     kept
 }
 

@@ -160,7 +160,7 @@ pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Op
     }
     // A drain waits for a VM that is paused or resuming.
     let is_paused = |vm: &Vm| vm.actual == ActualState::Paused || vm.desired == DesiredState::Paused;
-    if tx.moment().has_volumes && old.is_some_and(|old| is_paused(old) || old.is_resuming()) {
+    if tx.rules().drains_around_paused_vms() && old.is_some_and(|old| is_paused(old) || old.is_resuming()) {
         capacity_freed(tx);
     }
     // A change of its groups or its spec may make more nodes eligible for a waiting VM.

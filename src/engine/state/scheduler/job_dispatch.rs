@@ -10,7 +10,6 @@ use crate::job::running_max::release_members;
 use crate::machine::transaction::Transaction;
 use crate::queue::bulk::continue_bulk_ops;
 use crate::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
-use crate::rules::RULES_SWEEPS;
 use crate::{Job, JobId, State, Subject};
 use std::sync::Arc;
 
@@ -99,7 +98,7 @@ fn apply_job_placement(tx: &mut Transaction<'_>, job: &Job, placement: JobPlacem
     let event = match placement {
         JobPlacement::Start(node) => {
             consume_reservation(tx, &job, node);
-            if tx.state.rules() >= RULES_SWEEPS {
+            if tx.rules().keeps_earlier_attempts() {
                 job.record_move(node);
             }
             job.assign(node)

@@ -6,7 +6,6 @@
 
 use super::job_placement::{suits, unplaceable_reason};
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_STORED_INPUT;
 use crate::{Event, EventKind, Job, JobId, State, Subject};
 
 /// The most parked jobs that one entry rechecks, and the most that its scans park beyond their usual budget.
@@ -18,7 +17,7 @@ pub(super) fn has_suitable_node(state: &State, job: &Job) -> bool {
 
 /// A job that must fail is not parked, because it fails when a scan reaches it.
 pub(super) fn should_park(state: &State, job: &Job) -> bool {
-    state.rules() >= RULES_STORED_INPUT && !has_suitable_node(state, job) && unplaceable_reason(state, job).is_none()
+    state.rules().parks_unsuited_jobs() && !has_suitable_node(state, job) && unplaceable_reason(state, job).is_none()
 }
 
 pub(super) fn park(tx: &mut Transaction<'_>, job: &Job) {

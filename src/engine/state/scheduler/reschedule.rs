@@ -16,7 +16,6 @@ use crate::machine::transaction::Transaction;
 use crate::node::apply::{change_node, remove_node};
 use crate::operation::Relocation;
 use crate::operation::admit::holder;
-use crate::rules::RULES_VOLUMES;
 use crate::vm::WaitKey;
 use crate::vm::lifecycle::{start_vm_on, store_vm};
 use crate::volume::named::settle::settle_volumes_on;
@@ -163,7 +162,7 @@ fn advance_drain(
             let node_name = tx.state.nodes.get(placed.node).map(|node| node.name.clone()).unwrap_or_default();
             let mut vm = Vm::clone(&vm);
             tx.state.nodes.set_moving_vm(id, Some(vm.id));
-            let size = tx.moment().has_volumes.then(|| vm.spec.size());
+            let size = tx.rules().admits_relocation_size().then(|| vm.spec.size());
             let event = match vm.may_move() {
                 true => vm.move_to(Relocation { target: placed.node, size }, &node_name),
                 false => vm.move_stopped_to(placed.node, &node_name, tx.cx.seq),
@@ -222,7 +221,7 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
 fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     let is_paused =
         vm.actual == ActualState::Paused || (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Paused);
-    if is_paused && state.rules() >= RULES_VOLUMES {
+    if is_paused && state.rules().drains_around_paused_vms() {
         return Some("it is paused, and a restart would lose its memory; resume or stop it".to_owned());
     }
     if vm.is_resuming() {

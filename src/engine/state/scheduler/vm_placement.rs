@@ -9,7 +9,7 @@ use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
 use super::hostdevs::hostdev_shortage;
 use crate::node::{NO_HYPERVISOR, Unschedulable};
-use crate::rules::{RULES_DISK_IMAGES, RULES_VOLUMES};
+use crate::rules::RULES_DISK_IMAGES;
 use crate::vm::affinity::AffinityGroup;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::named::placement::{bytes_to_bring, free_local_bytes, volume_bytes_on};
@@ -41,7 +41,7 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
     let which = if vm.spec.place == PlacementPolicy::Spread { "most" } else { "least" };
     let of = |id: Option<NodeId>| eligible.iter().find(|node| Some(node.id) == id);
     let is_fit =
-        |node: &&&Node| state.rules() < RULES_VOLUMES || unfitness(state, node, vm) <= unfitness(state, best, vm);
+        |node: &&&Node| !state.rules().avoids_unfit_nodes() || unfitness(state, node, vm) <= unfitness(state, best, vm);
     let preferred = of(vm.operations.reserved()).or_else(|| of(vm.node).filter(is_fit));
     let node = preferred.map_or(best.id, |node| node.id);
     let reason = match (pinned, &vm.spec.constraints.node, preferred) {
@@ -123,7 +123,8 @@ fn rank<'s>(
 
 /// The VM's failures on the node, and the node's disk problem, which includes the loss of its shared storage.
 fn unfitness(state: &State, node: &Node, vm: &Vm) -> (usize, Option<HealthState>) {
-    let problem = node.problems.iter().find(|problem| problem.part == NodePart::Disk && state.rules() >= RULES_VOLUMES);
+    let problem =
+        node.problems.iter().find(|problem| problem.part == NodePart::Disk && state.rules().avoids_unfit_nodes());
     (vm.retries.failures_on(node.id), problem.map(|problem| problem.state))
 }
 
@@ -209,7 +210,7 @@ pub(super) fn vm_shortage<'v>(
     let (bytes, cpus, disk_bytes) = free_for_vm(state, node, vm, released);
     let Allocation { memory_bytes: requested_bytes, cpus: requested_cpus, .. } = vm.size_at_start();
     let requested_disk =
-        if state.rules() < RULES_VOLUMES { vm.spec.disk_bytes.unwrap_or_default() } else { vm.volume_bytes() };
+        if !state.rules().counts_volume_space() { vm.spec.disk_bytes.unwrap_or_default() } else { vm.volume_bytes() };
     if bytes < requested_bytes {
         return Some(FilterReason::Memory { requested: requested_bytes, remaining: bytes });
     }
@@ -249,7 +250,7 @@ fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u6
     let overhead = if vm.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
     let disk_bytes = match &vm.volume.shared_storage {
         Some(storage) => state.free_shared_bytes(node, storage, vm.node.and(vm.spec.disk_bytes).unwrap_or_default()),
-        None if state.rules() < RULES_VOLUMES => disk_bytes,
+        None if !state.rules().counts_volume_space() => disk_bytes,
         None => disk_bytes
             .saturating_sub(state.vms.snapshot_bytes_on(node.id))
             .saturating_sub(volume_bytes_on(state, node.id)),
@@ -259,7 +260,7 @@ fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u6
 
 /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
 fn mapping_overhead(state: &State, node: &Node) -> u64 {
-    if state.rules() < RULES_DISK_IMAGES {
+    if !state.rules().counts_mapping_overhead() {
         return 0;
     }
     node.memory_for_guests().div_ceil(129).next_multiple_of(UNIT_BYTES)

@@ -9,7 +9,6 @@ pub use apply::StorageVerb;
 pub use spec::{CephChanges, CephSpec, parse_monitor};
 
 use crate::node::NO_HYPERVISOR;
-use crate::rules::RULES_CALLS;
 use crate::{HealthState, Node, NodeId, State, Vm, Volume};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::clock::HybridTime;
@@ -158,7 +157,7 @@ impl State {
 
     /// False for a node without a hypervisor, such as a witness. No VM could use a disk there.
     pub(crate) fn may_hold_disks(&self, node: &Node) -> bool {
-        node.hypervisor != NO_HYPERVISOR || self.rules() < RULES_CALLS
+        node.hypervisor != NO_HYPERVISOR || !self.rules().keeps_disks_off_witnesses()
     }
 
     pub(crate) fn can_reach(&self, node: &Node, id: Option<&str>) -> bool {

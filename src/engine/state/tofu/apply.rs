@@ -7,7 +7,7 @@ use super::{
 };
 use crate::archive::ArchiveRecord;
 use crate::machine::transaction::Transaction;
-use crate::rules::{RULES_SNAPSHOTS, RULES_VOLUMES};
+use crate::rules::Rules;
 use crate::secret::WrappedKey;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
@@ -22,7 +22,7 @@ const EXPIRED_PER_ENTRY_MAX: usize = 16;
 
 pub(crate) fn tofu_verb(tx: &mut Transaction<'_>, name: &str, verb: &TofuVerb) -> Result<Reply, Refusal> {
     let (user, now) = (tx.user(), tx.cx.now);
-    let rules = tx.state.rules();
+    let rules = tx.rules();
     match verb {
         TofuVerb::Create(changes) => create(tx, name, changes),
         TofuVerb::Set(changes) => set(tx, name, changes),
@@ -168,8 +168,8 @@ fn check_unprotected(workspace: &Workspace) -> Result<(), Refusal> {
 }
 
 /// `require-lock=yes` refuses a `clear` or `rollback` that names no lock.
-fn check_lock_optional(workspace: &Workspace, rules: u8) -> Result<(), Refusal> {
-    if !workspace.spec.require_lock || rules < RULES_VOLUMES {
+fn check_lock_optional(workspace: &Workspace, rules: Rules) -> Result<(), Refusal> {
+    if !workspace.spec.require_lock || !rules.checks_lock_on_rollback() {
         return Ok(());
     }
     Err(Refusal::busy("the workspace is busy: it has require-lock=yes; lock it, and give the id as lock= or ?ID="))
@@ -231,7 +231,7 @@ fn drop_upload(tx: &mut Transaction<'_>, workspace: &mut Workspace, number: u64)
 fn write_state(tx: &mut Transaction<'_>, name: &str, write: &StateWrite) -> Result<Reply, Refusal> {
     let mut workspace = writable(tx, name)?;
     if matches!(write.intent, WriteIntent::Rollback { lock: None, .. }) {
-        check_lock_optional(&workspace, tx.state.rules())?;
+        check_lock_optional(&workspace, tx.rules())?;
     }
     let reply = match workspace.decide_write(tx.user(), &write.intent, &write.summary)? {
         WriteEffect::NewVersion => add_version(tx, &mut workspace, write)?,
@@ -291,7 +291,7 @@ fn rewrap(tx: &mut Transaction<'_>, name: &str, number: u64, data_key: &WrappedK
     version.data_key = data_key.clone();
     // Wakes whoever waits for the end of the rotation.
     let is_moved = workspace.versions.iter().all(|version| version.data_key.key_id == data_key.key_id);
-    if is_moved && tx.state.rules() >= RULES_SNAPSHOTS {
+    if is_moved && tx.rules().announces_rewrapped_states() {
         tx.cx.event(Subject::Cluster, EventKind::KeyChanged);
     }
     store(tx, workspace);

@@ -2,7 +2,6 @@
 
 use super::access::ACCESS_RECORDS_MAX;
 use crate::machine::context::Context;
-use crate::rules::RULES_CALLS;
 use crate::{ANONYMOUS_USER, Reply, User, Users};
 use blixard_text::Refusal;
 
@@ -59,7 +58,7 @@ impl Users {
         let Some(uid) = user.uid else { return Ok(()) };
         self.uids.remove(&uid);
         let is_restricted = user.is_disabled || self.confined_vms(&user.name).is_some();
-        if !is_restricted || uid == ROOT_UID || cx.rules < RULES_CALLS {
+        if !is_restricted || uid == ROOT_UID || !cx.rules.locks_out_released_uids() {
             return Ok(());
         }
         if self.locked_uids.len() >= ACCESS_RECORDS_MAX {

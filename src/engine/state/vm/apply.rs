@@ -29,7 +29,7 @@ pub(crate) fn vm_verb(
     tx.check_permission(AccessTarget::Vm(id), verb.permission(), format_args!("vm {id}"))?;
     conditions.check_version(format_args!("vm {id}"), vm.version)?;
     // Older rules have no search, so a restored shared disk has no node, and only a node can remove its files.
-    let is_unplaced = vm.node.is_none() && vm.generation > 0 && !tx.moment().has_volumes;
+    let is_unplaced = vm.node.is_none() && vm.generation > 0 && !tx.rules().tracks_disk_contents();
     if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) && is_unplaced {
         let has_disk = |node: &&Node| {
             vm.volume.shared_storage.is_some() && node.platform.shared_storage == vm.volume.shared_storage
@@ -86,7 +86,7 @@ pub(crate) fn vm_verb(
         change = VmTransition::Changed(if vm.is_active() { EventKind::Stopping } else { EventKind::Stopped });
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
-        vm.fit_change_to_memory(tx.state.rules())?;
+        vm.fit_change_to_memory(tx.rules())?;
     }
     let needed = if change == VmTransition::Start { vm.running_usage() } else { vm.usage() };
     check_quota(tx.state, &vm, needed)?;
@@ -174,7 +174,7 @@ pub(crate) fn vm_report(
             return Ok(Reply::Done);
         }
         VmReport::Device { change, error } => device::plug::reported(tx, &mut vm, *change, error.as_deref()),
-        VmReport::GuestReady if vm.is_container() && tx.has_volume_lifecycle() => vm.container_booted(),
+        VmReport::GuestReady if vm.is_container() && tx.rules().has_container_services() => vm.container_booted(),
         VmReport::VolumeMissing { reason } => volume_missing(tx, &mut vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, &mut vm, snapshots)?,
         VmReport::Failed { message, may_retry } if is_last_try_to_resume(tx, &vm, *may_retry) => {
@@ -182,7 +182,7 @@ pub(crate) fn vm_report(
             VmTransition::Changed(vm.refuse_start(message))
         }
         VmReport::Failed { .. }
-            if vm.actual == ActualState::Starting && tx.moment().has_volumes && !vm.has_local_disk() =>
+            if vm.actual == ActualState::Starting && tx.rules().fails_over_shared_disks() && !vm.has_local_disk() =>
         {
             return start_failed(tx, vm, report);
         }
@@ -200,14 +200,14 @@ fn is_last_try_to_resume(tx: &Transaction<'_>, vm: &Vm, may_retry: bool) -> bool
         // A retry would boot the guest, which only a user may decide.
         return true;
     }
-    !may_retry && tx.has_volume_lifecycle()
+    !may_retry && tx.rules().holds_failed_resumes()
 }
 
 fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
     if vm.disk_node() != Some(tx.cx.node) {
         return VmTransition::Unchanged;
     }
-    if vm.is_disk_unused() && tx.has_volume_lifecycle() {
+    if vm.is_disk_unused() && tx.rules().notices_unused_missing_disks() {
         return vm.disk_is_gone(reason, tx.moment());
     }
     if vm.actual != ActualState::Starting {

@@ -4,7 +4,6 @@ use super::VmTransition;
 use super::device::BootOrder;
 use super::service::check_container_attributes;
 use super::spec::UNIT_BYTES;
-use crate::rules::RULES_VOLUME_LIFECYCLE;
 use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmSpec};
 use blixard_text::{Refusal, size};
 use std::sync::Arc;
@@ -53,7 +52,7 @@ pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>)
     if boot.is_none_or(|image| image.format == DiskFormat::Oci) {
         let kind = if boot.is_some() { "container" } else { "kernel" };
         let has_default_order =
-            spec.boot_order == Some(BootOrder::DiskFirst) && state.rules() >= RULES_VOLUME_LIFECYCLE;
+            spec.boot_order == Some(BootOrder::DiskFirst) && state.rules().ignores_written_out_defaults();
         let attributes = [
             ("os", spec.is_windows()),
             ("firmware", spec.firmware.is_some()),

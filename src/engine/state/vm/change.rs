@@ -99,7 +99,7 @@ pub(crate) fn redefine(
     check_no_cycle(tx.state, vm.id, &vm.owner, old.name.as_deref(), &spec)?;
     vm.set(old.name.clone(), spec)?;
     vm.forget_revoked_secrets(tx.state);
-    vm.fit_change_to_memory(tx.state.rules())?;
+    vm.fit_change_to_memory(tx.rules())?;
     if vm.spec.expires_ms != old.spec.expires_ms {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
     }
@@ -156,7 +156,7 @@ fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<()
     if spec != *vm.spec {
         vm.set(vm.name.clone(), spec.into())?;
         vm.forget_revoked_secrets(tx.state);
-        vm.check_fits_memory(tx.state.rules())?;
+        vm.check_fits_memory(tx.rules())?;
     }
     vm.owner = owner.into();
     record_new_owner(tx, vm.owner_entry());
@@ -172,7 +172,7 @@ fn prepare_spec(
     force: bool,
 ) -> Result<(), Refusal> {
     check_boot(tx.state, spec, vm.boot.as_deref())?;
-    check_env_rules(&spec.service.env, tx.state.rules())?;
+    check_env_rules(&spec.service.env, tx.rules())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
     inherit::check_change(tx.state, vm.id, spec)?;
@@ -190,7 +190,7 @@ fn prepare_spec(
     snapshot::check_schedule(spec)?;
     if spec.image != vm.spec.image {
         tx.check_image_ready(&spec.image)?;
-        if vm.is_container() && tx.has_volume_lifecycle() {
+        if vm.is_container() && tx.rules().has_container_services() {
             change_image(tx.state, vm, &spec.image, force)?;
         } else {
             check_image_change(&tx.state.images, vm, &spec.image)?;
@@ -209,7 +209,7 @@ fn prepare_spec(
     if adds_disk {
         vm.add_disk()?;
         // The VM may have had a disk after the backup that this cluster was restored from.
-        if tx.moment().has_volumes {
+        if tx.rules().tracks_disk_contents() {
             vm.volume.id = vm.volume.id.successor(tx.cx.now);
         }
     }

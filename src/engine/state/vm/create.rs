@@ -31,7 +31,7 @@ pub(crate) fn create_vm(
         None => spec.clone(),
     };
     // Clones and restored VMs do not pass here, so they keep the hardware that their guests know.
-    let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.state.rules());
+    let latest = (0..=LAYOUT_LATEST).rfind(|layout| layout_since(Some(*layout)) <= tx.rules().number());
     let hardware = spec.hardware.or(latest);
     let mut vm =
         admit_vm(tx, vm_name, &VmSpec { hardware, volumes: Vec::new(), ..spec.clone() }, owner, ImageNeed::Data)?;
@@ -60,7 +60,7 @@ pub(crate) fn admit_vm(
     owner: &str,
     need: ImageNeed,
 ) -> Result<Vm, Refusal> {
-    check_env_rules(&spec.service.env, tx.state.rules())?;
+    check_env_rules(&spec.service.env, tx.rules())?;
     spec.check()?;
     if !spec.volumes.is_empty() {
         return Err(Refusal::invalid("invalid volume=: a restored VM gets those of its backup; attach others later"));
@@ -95,10 +95,10 @@ pub(crate) fn admit_vm(
     tx.cx.touch(ObjectKind::Pool);
     let mut vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, owner, ip, tx.cx.now) };
     vm.volume.shared_storage = shared_storage.filter(|_| spec.disk_bytes.is_some());
-    if tx.moment().has_volumes && vm.boot.is_some() {
+    if tx.rules().has_unique_instance_ids() && vm.boot.is_some() {
         vm.instance_id = Some(vm.unique_instance_id(tx.state).into());
     }
-    if tx.moment().has_volumes {
+    if tx.rules().stores_devices() {
         vm.store_devices(Mac::for_new(tx.state, &vm));
     }
     set_nics(tx, &mut vm, &spec.nics)?;

@@ -1,7 +1,6 @@
 //! The identifiers of a VM that outlast its cluster: for backups, for firmware and for cloud-init.
 
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_CALLS;
 use crate::{State, Vm, VmId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, hex};
@@ -62,7 +61,7 @@ impl Vm {
 
     /// Call it when its disks have got other contents. A clone or a fork differs by its identity.
     pub(crate) fn renew_generation_id(&mut self, tx: &Transaction<'_>) {
-        if tx.state.rules() >= RULES_CALLS {
+        if tx.rules().renews_generation_ids() {
             // A counter would repeat its values in a cluster that was restored from a backup.
             self.volume.replaced_at = tx.cx.now.0.max(self.volume.replaced_at.saturating_add(1));
         }

@@ -3,7 +3,6 @@
 use super::ERROR_BYTES_MAX;
 use super::affinity::AffinityGroup;
 use super::table::VmCounts;
-use crate::rules::RULES_VOLUMES;
 use crate::support::check::{Invariant, check_all};
 use crate::support::index::changed;
 use crate::volume::location::check_storage;
@@ -47,7 +46,7 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
     let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
     let is_recorded = |operation: &Operation| match operation.id {
         Some(id) => state.operations.get(id).is_some_and(|record| record.vm == vm.id && record.ended.is_none()),
-        None => state.rules() < RULES_VOLUMES,
+        None => !state.rules().tracks_operations(),
     };
     let is_lost = |id: NodeId| state.nodes.get(id).map(|node| node.lease.expired);
     vec![

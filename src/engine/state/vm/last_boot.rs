@@ -7,7 +7,7 @@ use super::ServiceStatus;
 use super::boot::check_boot;
 use crate::job::spec::JobSecret;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_CALLS;
+use crate::rules::Rules;
 use crate::{DiskJob, Snapshot, SnapshotId, State, Vm, VmReport, VmSpec};
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -58,7 +58,7 @@ impl Vm {
 
     /// Called before the report takes effect.
     pub(super) fn record_boot(&mut self, state: &State, report: &VmReport) {
-        if !self.is_container() || state.rules() < RULES_CALLS {
+        if !self.is_container() || !state.rules().records_last_boot() {
             return;
         }
         match report {
@@ -78,8 +78,8 @@ impl Vm {
         self.last_boot_mut().secret_versions = secrets.map(|secret| (secret.name.clone(), secret.version)).collect();
     }
 
-    pub(crate) fn outdate_last_boot(&mut self, rules: u8) {
-        if let Some(boot) = self.last_boot.as_mut().filter(|_| rules >= RULES_CALLS).map(Arc::make_mut) {
+    pub(crate) fn outdate_last_boot(&mut self, rules: Rules) {
+        if let Some(boot) = self.last_boot.as_mut().filter(|_| rules.records_last_boot()).map(Arc::make_mut) {
             boot.image = None;
             boot.is_outdated = true;
         }
@@ -108,7 +108,7 @@ impl Vm {
     }
 
     pub(crate) fn last_boot_for_snapshot(&self, state: &State) -> Option<Arc<LastBoot>> {
-        if !self.is_container() || state.rules() < RULES_CALLS {
+        if !self.is_container() || !state.rules().records_last_boot() {
             return None;
         }
         let mut boot = self.last_boot.clone().unwrap_or_default();
@@ -152,7 +152,7 @@ impl Vm {
     }
 
     /// The disks have been reverted. Until now, the snapshot's image must not have opened the newer data.
-    pub(crate) fn revert_last_boot(&mut self, id: SnapshotId, rules: u8) {
+    pub(crate) fn revert_last_boot(&mut self, id: SnapshotId, rules: Rules) {
         let Some(snapshot) = self.volume.snapshot(id).filter(|snapshot| snapshot.last_boot.is_some()) else {
             return self.outdate_last_boot(rules);
         };

@@ -56,7 +56,7 @@ pub(crate) fn store_vm(tx: &mut Transaction<'_>, mut vm: Vm, event: EventKind) {
 
 /// Updates the records that follow from a VM's transition.
 pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
-    if !tx.moment().has_volumes {
+    if !tx.rules().tracks_operations() {
         return;
     }
     // Its node has created or relabelled the volume before the launch.
@@ -81,7 +81,7 @@ fn remove_vm(tx: &mut Transaction<'_>, mut vm: Vm) {
     vm.plugs.clear();
     vm.volume.snapshots.clear();
     track(tx, &mut vm);
-    if tx.moment().has_volumes && vm.actual == ActualState::Deleting && !vm.is_diskless() {
+    if tx.rules().tracks_disk_contents() && vm.actual == ActualState::Deleting && !vm.is_diskless() {
         tx.state.deleted_volumes.record(&vm);
     }
     tx.state.ingress.forks.remove(&vm.id);
@@ -109,7 +109,7 @@ fn start_vm(tx: &mut Transaction<'_>, mut vm: Vm, on_no_capacity: OnNoCapacity) 
     // A revert, for one, must not leave the VM waiting because its node is cordoned.
     let restarts_in_job = vm.is_active() && vm.operations.disk_job().is_some() && vm.pinned_node(tx.state).is_some();
     // The heir of a forgotten node has only the VM's shared disk, and may not suit the VM.
-    let is_heir = tx.moment().has_volumes && tx.state.vms.get(vm.id).is_some_and(|stored| stored.node != vm.node);
+    let is_heir = tx.rules().checks_heirs() && tx.state.vms.get(vm.id).is_some_and(|stored| stored.node != vm.node);
     let stays = restarts_in_job && (!is_heir || injected(Mutant::HeirUnchecked));
     let placed = if stays { place_on_current_node(tx.state, &vm) } else { place(tx.state, &vm, None) };
     if placed.is_err() && start_with_admitted_size(tx, &vm).is_some() {

@@ -113,7 +113,7 @@ impl Vm {
 
     pub(super) fn disk_is_gone(&mut self, cause: &str, at: Moment) -> VmTransition {
         self.abandon_operations(cause);
-        let advice = if at.has_volumes && self.actual != ActualState::Deleting {
+        let advice = if at.rules.tracks_disk_contents() && self.actual != ActualState::Deleting {
             self.mark_missing(false, at);
             self.missing_disk_remedy()
         } else {

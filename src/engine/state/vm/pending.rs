@@ -1,14 +1,14 @@
 //! Changes of a spec that wait for the next boot. A sleeping VM takes the common ones without waking, and resumes with
 //! the values that it was saved with.
 
-use crate::rules::RULES_CALLS;
+use crate::rules::{RULES_CALLS, Rules};
 use crate::{Allocation, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
 impl Vm {
     /// The attributes that its guest does not have yet.
-    pub fn next_start(&self, rules: u8) -> Option<String> {
+    pub fn next_start(&self, rules: Rules) -> Option<String> {
         if self.is_active() {
             return self.run.started_spec.as_ref()?.pending_changes(&self.spec, rules);
         }
@@ -28,7 +28,7 @@ impl Vm {
     }
 
     /// Like [`Vm::next_start`], without a disk that is growing now.
-    pub(crate) fn needs_restart_for(&self, rules: u8) -> Option<String> {
+    pub(crate) fn needs_restart_for(&self, rules: Rules) -> Option<String> {
         let Some(bytes) = self.disk_to_grow() else { return self.next_start(rules) };
         VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }.pending_changes(&self.spec, rules)
     }
@@ -37,7 +37,7 @@ impl Vm {
     pub(crate) fn resuming_spec(&self) -> Option<Arc<VmSpec>> {
         let saved = &self.resume.as_ref().filter(|resume| resume.memory.has_older_spec)?.memory.spec;
         let spec = self.with_settings_of(saved);
-        spec.pending_changes(&self.spec, RULES_CALLS).is_some().then(|| spec.into())
+        spec.pending_changes(&self.spec, Rules::new(RULES_CALLS)).is_some().then(|| spec.into())
     }
 
     /// The memory and CPUs of its next process.
@@ -48,11 +48,13 @@ impl Vm {
     }
 
     /// Refuses a change that its saved memory would not fit, unless the change can wait.
-    pub(crate) fn fit_change_to_memory(&mut self, rules: u8) -> Result<(), Refusal> {
+    pub(crate) fn fit_change_to_memory(&mut self, rules: Rules) -> Result<(), Refusal> {
         let Err(refusal) = self.check_fits_memory(rules) else { return Ok(()) };
         let saved = self.resume.as_ref().map(|resume| &*resume.memory).or(self.memory_being_saved());
         // A stop may have turned the sleep into a suspend since the first change.
-        let Some(saved) = saved.filter(|saved| rules >= RULES_CALLS && (saved.is_sleep || saved.has_older_spec)) else {
+        let Some(saved) =
+            saved.filter(|saved| rules.defers_changes_of_sleepers() && (saved.is_sleep || saved.has_older_spec))
+        else {
             return Err(refusal);
         };
         Vm { spec: self.with_settings_of(&saved.spec).into(), ..self.clone() }.check_fits_memory(rules)?;

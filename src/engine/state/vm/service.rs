@@ -221,7 +221,7 @@ pub(super) fn attach_mounts(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<(),
             )));
         }
         attach(tx, vm, &mount.volume, None)?;
-        vm.check_fits_memory(tx.state.rules())?;
+        vm.check_fits_memory(tx.rules())?;
     }
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! `after=`: the order in which VMs start. The VM's node does the waiting.
 
-use crate::rules::RULES_CALLS;
 use crate::{AccessTarget, ActualState, HealthState, Node, Permission, State, Vm, VmId, VmSpec};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -34,7 +33,7 @@ pub(super) fn check_no_cycle(
                     "invalid after={first}: with it, '{next}' would wait for itself"
                 )));
             }
-            let found = if state.rules() >= RULES_CALLS {
+            let found = if state.rules().checks_start_order_by_owner() {
                 state.predecessor(named_by, next)
             } else {
                 state.vms.named(next).map(AsRef::as_ref)

@@ -8,7 +8,6 @@
 use crate::event::truncate_message;
 use crate::operation::admit::holder;
 use crate::operation::write::UNREPORTED;
-use crate::rules::RULES_VOLUMES;
 use crate::storage::is_ceph;
 use crate::vm::{ERROR_BYTES_MAX, VmTransition};
 use crate::{ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, State, Vm, VmSpec, Work};
@@ -68,7 +67,7 @@ impl Vm {
         // Without a fence, the old node may still be taking an irreversible step.
         let is_safe = self.run.fenced || self.operations.iter().all(|operation| !operation.is_irreversible);
         let is_movable = !self.has_local_disk() && !self.operations.has(OperationKind::Clone);
-        state.rules() >= RULES_VOLUMES && is_unfit && is_safe && is_movable
+        state.rules().fails_over_shared_disks() && is_unfit && is_safe && is_movable
     }
 
     /// The space that its disk may take, with its snapshots.

@@ -5,7 +5,6 @@ use super::store::{Position, Records};
 use crate::failure::EngineFailure;
 use crate::storage::replica::{AppliedRecord, Replica};
 use blixard_engine_log::Log;
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{ArchiveRecord, Job, State};
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -184,7 +183,7 @@ impl Feed {
 
     /// Whether the rules in force emit records. Until they do, the store stays empty and at position 0.
     pub(super) fn has_records(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.rules() >= RULES_HISTORY)
+        self.state.as_ref().is_some_and(|state| state.rules().has_archive())
     }
 
     /// Whether the feed has every record of the log, so that it can fill an empty store.

@@ -10,7 +10,6 @@ use super::writer::{Export, ExportRequest, OnLoss, Writer};
 use crate::failure::EngineFailure;
 use crate::storage::replica::Replica;
 use blixard_engine_log::Log;
-use blixard_engine_state::rules::RULES_HISTORY;
 use blixard_engine_state::{Job, JobId, State};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -299,7 +298,7 @@ impl Archive {
     /// Waits until the store is durable up to this replica, so that the log before it can be deleted.
     pub(crate) async fn sync(&self, replica: &Replica) -> Result<(), Refusal> {
         let seq = replica.seq;
-        if replica.state.rules() < RULES_HISTORY || injected(Mutant::ArchiveUnsynced) {
+        if !replica.state.rules().has_archive() || injected(Mutant::ArchiveUnsynced) {
             return Ok(());
         }
         self.shared.feed.send_modify(|feed| feed.flush_to = feed.flush_to.max(seq));

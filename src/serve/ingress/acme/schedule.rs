@@ -5,7 +5,6 @@ use super::renewal_info;
 use crate::ingress::certificates::{Certificates, store};
 use blixard_engine_state::State;
 use blixard_engine_state::ingress::{Certificate, Issued, Issuer, PlannedOrder};
-use blixard_engine_state::rules::RULES_CALLS;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -66,7 +65,7 @@ fn is_advised(state: &State, order: &PlannedOrder) -> bool {
     let Some(record) = state.ingress.certificates.get(&order.name) else { return false };
     let is_from_ca =
         order.issuer != Issuer::Cluster && record.issued.as_ref().is_some_and(|issued| issued.issuer == order.issuer);
-    state.rules() >= RULES_CALLS && is_from_ca && record.failure.is_none()
+    state.rules().records_renewal_information() && is_from_ca && record.failure.is_none()
 }
 
 /// If the CA gives no answer, the certificate keeps its time of renewal.

@@ -4,7 +4,6 @@
 use super::{VM_RETRY_DELAY, VmActor};
 use crate::AgentShared;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::rules::RULES_VOLUMES;
 use blixard_engine_state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
 use blixard_guest::client::GuestClient;
 use blixard_guest::cloud_init::{CloudInitProgress, CloudInitWatch};
@@ -91,7 +90,8 @@ impl CloudInitFollower {
             CloudInitProgress::Absent => CloudInit::new(CloudInitStatus::Absent, "", ""),
             CloudInitProgress::Finished { errors, warnings } => {
                 let status = if errors.is_empty() { CloudInitStatus::Done } else { CloudInitStatus::Error };
-                let warnings = (self.shared.engine.state().rules() >= RULES_VOLUMES).then(|| warnings.join("; "));
+                let warnings =
+                    (self.shared.engine.state().rules().reports_cloud_init_warnings()).then(|| warnings.join("; "));
                 CloudInit::new(status, &errors.join("; "), &warnings.unwrap_or_default())
             }
         });

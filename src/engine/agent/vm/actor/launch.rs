@@ -9,7 +9,6 @@ use crate::vm::resume;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
-use blixard_engine_state::rules::{RULES_MIGRATION, RULES_VOLUMES};
 use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -99,11 +98,11 @@ impl VmActor {
         let Some(OwnedVm { generation, hardware: Some(hardware), .. }) = &self.owned else { return Ok(()) };
         let state = self.shared.engine.state();
         let mut hardware = (**hardware).clone();
-        if state.rules() < RULES_VOLUMES {
+        if !state.rules().has_extended_platforms() {
             hardware.cpu_features = Default::default();
         }
         let is_known = state.vms.get(self.id).is_some_and(|vm| vm.run.hardware.as_deref() == Some(&hardware));
-        if is_known || state.rules() < RULES_MIGRATION || !self.should_keep_running(*generation) {
+        if is_known || !state.rules().has_platforms() || !self.should_keep_running(*generation) {
             return Ok(());
         }
         drop(state);

@@ -12,7 +12,6 @@ use blixard_engine_adapters::AdapterError;
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
 use blixard_engine_state::backup::RESTORED_CONTAINER;
-use blixard_engine_state::rules::RULES_CALLS;
 use blixard_engine_state::vm::ServiceStatus;
 use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
 use blixard_guest::Feature;
@@ -196,6 +195,6 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
         system: wanted_system(state, vm),
         // Under older rules, the VM could move to a node that does not read it.
-        is_output_read: state.rules() >= RULES_CALLS,
+        is_output_read: state.rules().reads_service_output(),
     }
 }

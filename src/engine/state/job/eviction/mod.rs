@@ -15,7 +15,6 @@ pub use stub::EvictedJob;
 
 use super::quota::JobQuotaUsage;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_HISTORY;
 use crate::{ArchiveRecord, EventKind, Job, JobId, JobInput, Jobs, State, Subject};
 
 /// The most jobs that one entry evicts, besides as many as it has changed in bulk.
@@ -70,7 +69,8 @@ impl Jobs {
 impl State {
     /// The job to evict next, if there are too many in memory.
     pub(crate) fn next_to_evict(&self) -> Option<JobId> {
-        let has_excess = self.rules() >= RULES_HISTORY && self.jobs.evictable.len() > self.settings().resident_jobs();
+        let has_excess =
+            self.rules().evicts_ended_jobs() && self.jobs.evictable.len() > self.settings().resident_jobs();
         has_excess.then(|| self.jobs.evictable.get_min()).flatten().map(|(_, id)| *id)
     }
 }

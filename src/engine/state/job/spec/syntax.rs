@@ -2,7 +2,7 @@
 
 use crate::JobId;
 use crate::attr_table::syntax::{Form, Printer, Syntax, Word};
-use crate::rules::RULES_CALLS;
+use crate::rules::{RULES_CALLS, Rules};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use serde_json::{Value, json};
@@ -186,8 +186,8 @@ fn check_no_nul(text: &str) -> Result<(), Refusal> {
 
 /// Refuses the names that older rules refuse. Their logs have such refusals, which must replay with the same errno, so
 /// this runs just before the spec's own check, and not in [`crate::Command::since`].
-pub(crate) fn check_env_rules(env: &[(String, String)], rules: u8) -> Result<(), Refusal> {
-    if rules >= RULES_CALLS {
+pub(crate) fn check_env_rules(env: &[(String, String)], rules: Rules) -> Result<(), Refusal> {
+    if rules.allows_punctuation_in_env() {
         return Ok(());
     }
     let Some((name, _)) = env.iter().find(|(name, _)| name.contains(ENV_PUNCTUATION)) else { return Ok(()) };

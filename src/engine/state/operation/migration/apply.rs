@@ -32,7 +32,7 @@ pub(crate) fn migrate(
         return Err(Refusal::invalid(format!("invalid bandwidth={given}: the minimum is {minimum} per second")));
     }
     let wanted = node.map(|node| named_node(tx.state, node)).transpose()?;
-    if vm.is_stopped() && tx.moment().has_volumes {
+    if vm.is_stopped() && tx.rules().migrates_stopped_vms() {
         return match bandwidth {
             Some(_) => Err(Refusal::invalid("invalid bandwidth=: it is only for a running VM; leave it out")),
             None => move_stopped(tx, vm, wanted),
@@ -142,13 +142,14 @@ pub(crate) fn reported(
             if let Some(operation) = vm.operations.get_mut(OperationKind::Migrate) {
                 operation.work = Work::Migrate(Migration { progress: *progress, ..migration });
             }
-            if tx.moment().has_volumes {
+            if tx.rules().tracks_operations() {
                 tx.cx.touch(ObjectKind::Operation);
             }
             tx.state.vms.annotate(tx.cx, vm);
         }
         MigrationReport::Received { pid } if is_target => {
-            if let Some(source) = vm.node.filter(|_| tx.moment().has_volumes && !vm.spec.publish.is_empty()) {
+            if let Some(source) = vm.node.filter(|_| tx.rules().remembers_former_nodes() && !vm.spec.publish.is_empty())
+            {
                 vm.run.record_move(source, from);
             }
             migrated(tx, &vm, from, id);

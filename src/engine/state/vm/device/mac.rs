@@ -1,6 +1,5 @@
 //! The MAC addresses of guests.
 
-use crate::rules::RULES_VOLUME_LIFECYCLE;
 use crate::{State, Vm, VmId};
 use blixard_text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
@@ -24,7 +23,7 @@ impl Mac {
     /// A hash of the VM's place in the log and its time, so that a restored cluster and its original differ. An address
     /// that is taken is skipped.
     pub(crate) fn for_new(state: &State, vm: &Vm) -> Mac {
-        if state.rules() < RULES_VOLUME_LIFECYCLE {
+        if !state.rules().hashes_mac_addresses() {
             return Mac::consecutive(state, vm);
         }
         let origin = format!("{} {} {}", state.cluster().unwrap_or_default(), state.seq, vm.identity());

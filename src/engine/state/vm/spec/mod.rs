@@ -24,7 +24,7 @@ use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::job::spec::secrets::secrets_since;
 use crate::network::EgressRule;
-use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
+use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES, Rules};
 use crate::support::keyword_enum::words;
 use crate::support::rare::Rare;
 use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
@@ -315,10 +315,10 @@ impl VmSpec {
     }
 
     /// The attributes of `next` that a VM running with this spec gets at its next start, if any.
-    pub fn pending_changes(&self, next: &VmSpec, rules: u8) -> Option<String> {
+    pub fn pending_changes(&self, next: &VmSpec, rules: Rules) -> Option<String> {
         let mut text = String::new();
         // Older rules take a default that is written out for a change.
-        if rules < RULES_VOLUME_LIFECYCLE {
+        if !rules.ignores_written_out_defaults() {
             VmSpec::ATTRIBUTES.print_pending(self, next, &mut text).ok()?;
         } else if self != next {
             VmSpec::ATTRIBUTES.print_pending(&self.with_defaults(), &next.with_defaults(), &mut text).ok()?;

@@ -3,6 +3,7 @@
 use super::*;
 use crate::attr_table::Heir;
 use crate::attr_table::testing::SSH_KEY;
+use crate::rules::Rules;
 use blixard_text::attrs::{parse_line, parse_words};
 use serde_json::json;
 
@@ -217,14 +218,17 @@ fn released_attributes_keep_their_order_and_json() {
 #[test]
 fn pending_changes_list_only_the_virtual_hardware() {
     let (current, next) = (spec("cdrom=a"), spec("cpus=2 priority=1 firmware=uefi"));
-    assert_eq!(current.pending_changes(&next, crate::ENTRY_FORMAT).as_deref(), Some("cpus=2 firmware=uefi cdrom="));
-    assert_eq!(current.pending_changes(&spec("cdrom=a priority=1"), crate::ENTRY_FORMAT), None);
+    assert_eq!(
+        current.pending_changes(&next, Rules::new(crate::ENTRY_FORMAT)).as_deref(),
+        Some("cpus=2 firmware=uefi cdrom=")
+    );
+    assert_eq!(current.pending_changes(&spec("cdrom=a priority=1"), Rules::new(crate::ENTRY_FORMAT)), None);
 }
 
 #[test]
 fn windows_changes_only_the_defaults() {
-    let pending =
-        spec("tpm=no disk-bus=virtio").pending_changes(&spec("os=windows tpm=no disk-bus=virtio"), RULES_CALLS);
+    let pending = spec("tpm=no disk-bus=virtio")
+        .pending_changes(&spec("os=windows tpm=no disk-bus=virtio"), Rules::new(RULES_CALLS));
     assert_eq!(pending.as_deref(), Some("display=vnc nic-model=e1000e os=windows"));
     assert!(spec("os=windows").has_tpm());
     assert_eq!(spec("os=windows").disk_bus(), DiskBus::Sata);
@@ -263,10 +267,10 @@ fn a_default_that_is_written_out_needs_no_restart() {
     for doc in VmSpec::ATTRIBUTES.docs() {
         let Some(default) = doc.default.filter(|default| !default.contains(' ')) else { continue };
         let next = VmSpec { hardware: current.hardware, ..spec(&format!("{}={default}", doc.name)) };
-        assert_eq!(current.pending_changes(&next, crate::ENTRY_FORMAT), None);
-        assert_eq!(next.pending_changes(&current, crate::ENTRY_FORMAT), None);
+        assert_eq!(current.pending_changes(&next, Rules::new(crate::ENTRY_FORMAT)), None);
+        assert_eq!(next.pending_changes(&current, Rules::new(crate::ENTRY_FORMAT)), None);
         checked += 1;
     }
     assert!(checked > 20);
-    assert!(spec("cpus=1").pending_changes(&spec("tpm=no"), crate::rules::RULES_VOLUMES).is_some());
+    assert!(spec("cpus=1").pending_changes(&spec("tpm=no"), Rules::new(crate::rules::RULES_VOLUMES)).is_some());
 }

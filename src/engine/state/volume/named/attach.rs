@@ -63,7 +63,7 @@ pub(crate) fn attach_missing(tx: &mut Transaction<'_>, vm: &mut Vm, names: &[Str
     for name in names {
         if !tx.state.volumes.is_attached(name, vm) {
             attach(tx, vm, name, None)?;
-            vm.check_fits_memory(tx.state.rules())?;
+            vm.check_fits_memory(tx.rules())?;
         }
     }
     Ok(())

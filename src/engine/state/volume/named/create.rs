@@ -158,8 +158,8 @@ pub(crate) fn clone_volumes(
         let mut copy = draft_for(tx, clone, &layer.serial, &layer.serial)?;
         copy.settings = VolumeSettings { bytes: layer.disk_bytes, ..volume.settings };
         copy.shared_storage.clone_from(&volume.shared_storage);
-        copy.is_copy_for_vm = tx.has_volume_lifecycle();
-        if tx.has_volume_lifecycle() && source.shares_layer(snapshot) {
+        copy.is_copy_for_vm = tx.rules().copies_volumes_with_their_vm();
+        if tx.rules().copies_volumes_with_their_vm() && source.shares_layer(snapshot) {
             copy.layers.push(forked_layer(volume, layer, clone.id));
         }
         start(tx, copy, VolumeOrigin::Snapshot { vm: source.id, snapshot, volume: Some(volume.id) }, node)?;

@@ -62,7 +62,8 @@ pub(crate) fn reserve_volume(
     volume.shared_storage =
         old.as_ref().map(|old| &old.shared_storage).or(storage.as_ref()).unwrap_or(&vm.volume.shared_storage).clone();
     volume.is_protected = old.as_ref().is_some_and(|old| old.is_protected);
-    volume.inherited_identity = old.as_ref().filter(|_| tx.has_volume_lifecycle()).map(|old| old.identity().into());
+    volume.inherited_identity =
+        old.as_ref().filter(|_| tx.rules().keeps_volume_identities()).map(|old| old.identity().into());
     displaced.extend(old.filter(|old| old.state() == VolumeState::Missing));
     let settings = VolumeChanges {
         bytes: Some(saved.size),
@@ -104,7 +105,7 @@ pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &Vo
         vm.check_not_in(OperationKind::Restore)?;
         check_volume_failover(&vm.spec, &volume)?;
         replug(&mut vm, old.id, volume.id);
-        vm.check_fits_memory(tx.state.rules())?;
+        vm.check_fits_memory(tx.rules())?;
         tx.state.vms.annotate(tx.cx, vm);
     }
     create::start(tx, volume, VolumeOrigin::Empty, node).map(|id| Reply::Created(id.0))

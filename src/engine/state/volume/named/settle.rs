@@ -5,7 +5,6 @@ use super::placement::{free_local_bytes, roomiest};
 use super::{Layer, NamedVolume, VolumeState, VolumeTask};
 use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
-use crate::rules::RULES_CALLS;
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::device::PlugPhase;
 use crate::vm::lifecycle::{store_vm, track};
@@ -54,7 +53,7 @@ fn track_operation(tx: &mut Transaction<'_>, volume: &mut NamedVolume, event: Op
         Some(EventKind::DiskWrite(DiskWriteStatus::Writing)) => OperationKind::WriteDisk,
         _ => return,
     };
-    if volume.vm.is_some() || !tx.has_volume_lifecycle() {
+    if volume.vm.is_some() || !tx.rules().tracks_volume_operations() {
         return;
     }
     let at = tx.moment();
@@ -102,7 +101,7 @@ pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
                 store_vm(tx, vm, EventKind::OperationDone(OperationKind::Devices));
             } else if let Some(problem) = device_problem(&vm)
                 && old_problem.as_ref() != Some(&problem)
-                && tx.has_volume_lifecycle()
+                && tx.rules().announces_device_problems()
             {
                 // Commands that wait for the VM follow its events.
                 store_vm(tx, vm, EventKind::trouble(&problem));
@@ -158,7 +157,7 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
         && vm.is_none_or(|vm| allows_merge(state, vm, volume))
     {
         volume.begin(VolumeTask::Merge { layer: unused.id, is_prepared: false }, tx.cx.seq);
-        if state.rules() >= RULES_CALLS {
+        if state.rules().clears_errors_before_merges() {
             // An earlier failure would pass for a stall of this merge.
             volume.error = None;
         }

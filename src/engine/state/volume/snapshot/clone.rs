@@ -4,7 +4,6 @@ use super::verbs::take_temporary;
 use crate::attr_table::Heir;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
-use crate::rules::RULES_CALLS;
 use crate::scheduler::vm_placement::place;
 use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
@@ -87,7 +86,7 @@ pub(super) fn draft(
 ) -> Result<Vm, Refusal> {
     // A restored disk is complete, and its image may have been lost with the site.
     let has_whole_disk = from.is_some() && source.boot.is_some() && source.volume.is_self_contained;
-    let can_lack_image = has_whole_disk && spec.image == source.spec.image && tx.state.rules() >= RULES_CALLS;
+    let can_lack_image = has_whole_disk && spec.image == source.spec.image && tx.rules().clones_without_image();
     let need = if can_lack_image { ImageNeed::Record } else { ImageNeed::Data };
     let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, &tx.account(), need)? };
     let Some((node, snapshot)) = from else { return Ok(clone) };

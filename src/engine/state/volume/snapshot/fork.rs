@@ -52,7 +52,7 @@ pub(crate) fn fork(
     let saved_keys = memory.spec.ssh_keys.clone();
     let mut vm = draft(tx, source, name, &spec, Some((node, id)))?;
     take_saved_slots(&mut vm, &memory);
-    if let Some(difference) = memory.hardware_difference(&vm, tx.state.rules()) {
+    if let Some(difference) = memory.hardware_difference(&vm, tx.rules()) {
         return Err(Refusal::invalid(format!("invalid fork: the memory of '{snapshot}' was saved with {difference}")));
     }
     tx.state.check_user_quota(&vm.owner, vm.running_usage())?;

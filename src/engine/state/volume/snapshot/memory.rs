@@ -8,6 +8,7 @@
 
 use super::verbs::{begin, take};
 use crate::machine::transaction::Transaction;
+use crate::rules::Rules;
 use crate::vm::VmTransition;
 use crate::vm::device::{Plug, VmNic};
 use crate::{
@@ -74,7 +75,7 @@ impl SavedMemory {
     }
 
     /// How the hardware of the VM's next start differs. A disk may have grown, and a fork has its own UUID.
-    pub(super) fn hardware_difference(&self, vm: &Vm, rules: u8) -> Option<String> {
+    pub(super) fn hardware_difference(&self, vm: &Vm, rules: Rules) -> Option<String> {
         if let Some(name) = vm.hostdevs().next() {
             return Some(format!("no hostdev {name}"));
         }
@@ -86,7 +87,7 @@ impl SavedMemory {
     }
 
     /// Like [`SavedMemory::hardware_difference`], for a guest that keeps its addresses and volumes.
-    pub(super) fn difference(&self, vm: &Vm, rules: u8) -> Option<String> {
+    pub(super) fn difference(&self, vm: &Vm, rules: Rules) -> Option<String> {
         let is_same = self.nics.iter().map(|nic| (nic.ip, nic.mac)).eq(vm.nics().map(|(_, nic)| (nic.ip, nic.mac)))
             && self.plugs.iter().map(Plug::volume).eq(vm.plugs.iter().map(Plug::volume));
         self.hardware_difference(vm, rules).or_else(|| (!is_same).then(|| "other addresses or volumes".to_owned()))
@@ -97,7 +98,7 @@ impl SavedMemory {
 pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
     check_no_hostdev(vm)?;
     let change = take(tx, vm, name, SnapshotOrigin::User)?;
-    add_memory(vm, tx.state.rules(), false).map(|()| change)
+    add_memory(vm, tx.rules(), false).map(|()| change)
 }
 
 /// The verb `suspend`, or the beginning of a sleep.
@@ -110,7 +111,7 @@ pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm, is_sleep: bool) -> Resu
     }
     check_no_hostdev(vm)?;
     let (_, change) = begin(tx, vm, None, "suspend", SnapshotOrigin::User, true)?;
-    add_memory(vm, tx.state.rules(), is_sleep).map(|()| change)
+    add_memory(vm, tx.rules(), is_sleep).map(|()| change)
 }
 
 fn check_no_hostdev(vm: &Vm) -> Result<(), Refusal> {
@@ -122,7 +123,7 @@ fn check_no_hostdev(vm: &Vm) -> Result<(), Refusal> {
 }
 
 /// Extends the snapshot that has just been begun.
-fn add_memory(vm: &mut Vm, rules: u8, is_sleep: bool) -> Result<(), Refusal> {
+fn add_memory(vm: &mut Vm, rules: Rules, is_sleep: bool) -> Result<(), Refusal> {
     let busy =
         |reason: &str| Refusal::busy(format!("the memory of {} cannot be saved (busy): {reason}", vm.display_name()));
     if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
@@ -198,7 +199,7 @@ impl Vm {
     }
 
     /// Refuses a change that its saved memory would not fit.
-    pub(crate) fn check_fits_memory(&self, rules: u8) -> Result<(), Refusal> {
+    pub(crate) fn check_fits_memory(&self, rules: Rules) -> Result<(), Refusal> {
         let saving = self.memory_being_saved();
         let difference = match &self.resume {
             Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self, rules),
@@ -224,7 +225,7 @@ impl Vm {
     }
 
     /// The disks have been reverted. Only a VM that should run gets the snapshot's memory too.
-    pub(crate) fn revert_memory(&mut self, id: SnapshotId, rules: u8) {
+    pub(crate) fn revert_memory(&mut self, id: SnapshotId, rules: Rules) {
         let memory = self.volume.snapshot(id).and_then(|snapshot| snapshot.memory.clone());
         let fitting = memory.filter(|memory| memory.difference(self, rules).is_none());
         self.resume = fitting.map(|memory| Resume { cause: ResumeCause::Revert, snapshot: id, memory });

@@ -8,7 +8,6 @@ use super::{SnapshotOrigin, SnapshotPhase};
 use crate::clocks::WallClock;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
-use crate::rules::RULES_CALLS;
 use crate::vm::VmTransition;
 use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec};
 use blixard_text::{Refusal, duration};
@@ -63,8 +62,11 @@ pub(crate) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
 pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
     let wall = tx.state.clocks.wall();
     // Under older rules, a snapshot that falls due during a move is skipped.
-    let next_ms =
-        if tx.state.rules() >= RULES_CALLS { vm.next_snapshot_ms(wall) } else { vm.snapshot_deadline_ms(wall) };
+    let next_ms = if tx.rules().postpones_snapshots_during_moves() {
+        vm.next_snapshot_ms(wall)
+    } else {
+        vm.snapshot_deadline_ms(wall)
+    };
     if next_ms != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
     }

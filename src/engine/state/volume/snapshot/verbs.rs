@@ -87,7 +87,7 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str, with_image: 
     if let Some(snapshot) = vm.volume.snapshot_mut(id) {
         snapshot.reverts_image = with_image;
     }
-    if vm.is_active() && !tx.moment().has_volumes {
+    if vm.is_active() && !tx.rules().kills_when_revert_is_irreversible() {
         vm.kill_for_revert();
     }
     vm.operations.last.disk_job_error = None;
