@@ -137,8 +137,7 @@ fn join_set(tx: &mut Transaction<'_>, set: &str, kind: ObjectKind, name: &str) -
     tx.check_permission(target, Permission::Control, &object)?;
     // Its status names the set.
     if let Subject::Vm(id) = object {
-        let vm = tx.state.vms.existing(id)?;
-        tx.state.vms.annotate(tx.cx, vm);
+        tx.touch_vm(id);
     }
     tx.state.sets.insert(object, set);
     Ok(Reply::Done)

@@ -6,7 +6,7 @@ use crate::job::cron;
 use crate::machine::transaction::Transaction;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::vm::ERROR_BYTES_MAX;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
@@ -210,14 +210,13 @@ fn reported(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, run: u64, rep
             plan.task_mut(task).run.iter_mut().for_each(|run| run.has_started = true);
             emit(tx, plan, PlanEvent::Started.with(&task.to_string()));
         }
-        PlanReport::Saved { vm, error } => {
-            let Ok(mut vm) = tx.state.vms.existing(*vm) else { return };
-            record(tx, &mut vm, plan, run, error.as_deref());
+        PlanReport::Saved { vm, error } => tx.update_vm(*vm, |tx, vm| {
+            record(tx, vm, plan, run, error.as_deref());
             match error {
-                Some(error) => store_vm(tx, vm, PlanEvent::BackupFailed.with(error)),
-                None => tx.state.vms.annotate(tx.cx, vm),
+                Some(error) => VmTransition::Changed(PlanEvent::BackupFailed.with(error)),
+                None => VmTransition::Observed,
             }
-        }
+        }),
         PlanReport::CopiedOffsite { held } => {
             if *held > plan.offsite.map_or(0, |copy| copy.held) {
                 emit(tx, plan, PlanEvent::OffsiteHeld.with("its directory has lost something that an older copy has"));
@@ -279,9 +278,11 @@ fn mark_unsaved(tx: &mut Transaction<'_>, plan: &Plan, run: u64, reason: &str) {
     let is_unsaved = |vm: &Vm| {
         plan.selects(tx.state, vm) && vm.backups.iter().all(|record| (record.plan, record.run) != (plan.id, run))
     };
-    for mut vm in Vec::from_iter(tx.state.vms.iter().filter(|vm| is_unsaved(vm)).map(|vm| Vm::clone(vm))) {
-        record(tx, &mut vm, plan, run, Some(reason));
-        tx.state.vms.annotate(tx.cx, vm);
+    for id in tx.state.vms.ids_where(is_unsaved) {
+        tx.update_vm(id, |tx, vm| {
+            record(tx, vm, plan, run, Some(reason));
+            VmTransition::Observed
+        });
     }
 }
 
@@ -291,12 +292,12 @@ fn forget_vms(tx: &mut Transaction<'_>, plan: PlanId, has_left: impl Fn(&Transac
         vm.backups.iter().any(|record| record.plan == plan)
             || vm.volume.snapshots.iter().any(|one| one.base_of == Some(plan))
     };
-    for mut vm in
-        Vec::from_iter(tx.state.vms.iter().filter(|vm| is_known(vm) && has_left(tx, vm)).map(|vm| Vm::clone(vm)))
-    {
-        vm.backups.retain(|record| record.plan != plan);
-        vm.volume.release_bases(|base| base.base_of == Some(plan));
-        tx.state.vms.annotate(tx.cx, vm);
+    for id in tx.state.vms.ids_where(|vm| is_known(vm) && has_left(tx, vm)) {
+        tx.update_vm(id, |_, vm| {
+            vm.backups.retain(|record| record.plan != plan);
+            vm.volume.release_bases(|base| base.base_of == Some(plan));
+            VmTransition::Observed
+        });
     }
 }
 

@@ -4,7 +4,7 @@ use super::deferred::{Deferred, defer, not_flushed, queue, set_queue};
 use super::settle::{advance, settle_calls};
 use super::{Call, Goal, Note, VmGoal, forgotten, goals, wake};
 use crate::machine::transaction::Transaction;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::vm::sleep;
 use crate::volume::named::settle::settle_volumes;
 use crate::{CallId, Command, Conditions, EventKind, Principal, Reply, Vm, VmId, VmVerb};
@@ -35,7 +35,7 @@ impl Call {
                 defer(tx, vm, verb.clone())?;
                 if conditions.version.is_some() {
                     // A second verb with the same `version=` must be refused.
-                    store_vm(tx, Vm::clone(vm), EventKind::Set);
+                    tx.update_vm(vm.id, |_, _| VmTransition::Changed(EventKind::Set));
                 }
                 Reply::Done
             }
@@ -77,13 +77,18 @@ impl Call {
 
     fn follow(&mut self, tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
         // The same settings may have failed before, so the node applies them again.
-        if let Some(mut vm) = goals::vm_to_configure(tx.state, command).cloned()
+        if let Some(vm) = goals::vm_to_configure(tx.state, command)
             && vm.run.device_round.is_none()
         {
-            match vm.request_device_settings(tx.cx.seq) {
-                Ok(()) => store_vm(tx, vm, EventKind::Set),
-                Err(refusal) if vm.operations.last.device_error.is_some() => self.fail(refusal),
-                Err(_) => {}
+            let has_failed_before = vm.operations.last.device_error.is_some();
+            let requested = tx.edit_vm(vm.id, |tx, vm| {
+                vm.request_device_settings(tx.cx.seq)?;
+                Ok(VmTransition::Changed(EventKind::Set))
+            });
+            if let Err(refusal) = requested
+                && has_failed_before
+            {
+                self.fail(refusal);
             }
         }
         settle_volumes(tx);
@@ -107,7 +112,7 @@ pub(crate) fn settle(tx: &mut Transaction<'_>, dispatch: Dispatch) -> bool {
         };
         if vm.is_asleep() && !first.is_deletion() && !first.has_woken {
             set_queue(tx.state, *id, [&[Deferred { has_woken: true, ..first.clone() }], rest].concat());
-            let _in_its_status = sleep::wake(tx, Vm::clone(&vm));
+            let _in_its_status = sleep::wake(tx, *id);
             has_changed = true;
         } else if first.is_due(tx.state, &vm) {
             // The verb must not line up behind those that came after it.
@@ -150,7 +155,6 @@ fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispa
 
 /// The caller may be gone, or may have written to `ctl`.
 fn record_failure(tx: &mut Transaction<'_>, id: VmId, refusal: &Refusal) {
-    if let Ok(vm) = tx.state.vms.existing(id) {
-        store_vm(tx, vm, EventKind::trouble(&format!("a deferred verb was refused: {refusal}")));
-    }
+    let event = EventKind::trouble(&format!("a deferred verb was refused: {refusal}"));
+    tx.update_vm(id, |_, _| VmTransition::Changed(event));
 }

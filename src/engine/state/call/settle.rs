@@ -3,7 +3,7 @@
 use super::judge::{Judge, Progress};
 use super::{Call, Goal, VmGoal, Watched};
 use crate::machine::transaction::Transaction;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{ActualState, CallId, Command, EventKind, VmSpec};
 use blixard_text::Code;
 use std::collections::VecDeque;
@@ -51,7 +51,7 @@ fn roll_back(tx: &mut Transaction<'_>, call: &mut Call) {
     let now_ms = tx.cx.now.millis();
     for fork in std::mem::take(&mut call.forks) {
         call.goals.retain(|goal| goal.watched() != Watched::Vm(fork.vm));
-        let Ok(mut vm) = tx.state.vms.existing(fork.vm) else { continue };
+        let Ok(vm) = tx.state.vms.existing(fork.vm) else { continue };
         let is_old = now_ms > vm.created.millis().saturating_add(ROLLBACK_AGE_MAX_MS);
         if is_old || vm.spec.is_protected() && !fork.was_protected {
             call.warn(format!("{} stays, because it may be in use", vm.display_name()));
@@ -59,10 +59,12 @@ fn roll_back(tx: &mut Transaction<'_>, call: &mut Call) {
         }
         call.expect(Goal::Vm(vm.id, VmGoal::Gone));
         if vm.actual != ActualState::Deleting {
-            let spec = VmSpec::clone(&vm.spec);
-            vm.spec = VmSpec { expires_ms: Some(1), expire_volumes: Some(true), protect: None, ..spec }.into();
-            vm.expires_at_ms = Some(now_ms);
-            store_vm(tx, vm, EventKind::Set);
+            tx.update_vm(vm.id, |_, vm| {
+                let spec = VmSpec::clone(&vm.spec);
+                vm.spec = VmSpec { expires_ms: Some(1), expire_volumes: Some(true), protect: None, ..spec }.into();
+                vm.expires_at_ms = Some(now_ms);
+                VmTransition::Changed(EventKind::Set)
+            });
         }
     }
 }

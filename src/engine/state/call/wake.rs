@@ -2,6 +2,7 @@
 
 use super::deferred::{pending_deletion, queue, set_queue};
 use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
 use crate::{Reply, Vm, VmVerb};
 use blixard_text::{Code, Refusal};
 
@@ -31,7 +32,10 @@ pub(super) fn must_wait(
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Device(_)) {
         tx.rehearse(|tx| {
-            tx.state.vms.replace(tx.cx, Vm { resume: None, ..vm.clone() });
+            tx.update_vm(vm.id, |_, vm| {
+                vm.resume = None;
+                VmTransition::Bookkeeping
+            });
             attempt(tx)
         })?;
     }

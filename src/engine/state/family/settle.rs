@@ -4,8 +4,8 @@ use super::Guest;
 use super::inherit::{check_change, narrowed};
 use crate::job::lifecycle::cancel_job;
 use crate::machine::transaction::Transaction;
-use crate::vm::lifecycle::store_vm;
-use crate::{EventKind, State, Vm, VmSpec};
+use crate::vm::VmTransition;
+use crate::{EventKind, State};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -44,8 +44,11 @@ fn end(tx: &mut Transaction<'_>, child: Guest) {
     if let Guest::Job(id) = child {
         cancel_job(tx, id);
     } else if let Some(vm) = child.vm(tx.state).filter(|vm| !vm.spec.is_protected()) {
-        let spec = Arc::new(VmSpec { expires_ms: Some(1), ..VmSpec::clone(&vm.spec) });
-        store_vm(tx, Vm { spec, expires_at_ms: Some(tx.cx.now.millis()), ..vm.clone() }, EventKind::Set);
+        tx.update_vm(vm.id, |tx, vm| {
+            Arc::make_mut(&mut vm.spec).expires_ms = Some(1);
+            vm.expires_at_ms = Some(tx.cx.now.millis());
+            VmTransition::Changed(EventKind::Set)
+        });
     }
 }
 
@@ -55,9 +58,11 @@ fn narrow_children(tx: &mut Transaction<'_>, parent: Guest) {
         let Some(vm) = child.vm(tx.state) else { continue };
         let spec = narrowed(&limits, &vm.spec);
         if spec != *vm.spec {
-            let mut vm = Vm { spec: spec.into(), ..vm.clone() };
-            vm.forget_revoked_secrets(tx.state);
-            store_vm(tx, vm, EventKind::Set);
+            tx.update_vm(vm.id, |tx, vm| {
+                vm.spec = spec.into();
+                vm.forget_revoked_secrets(tx.state);
+                VmTransition::Changed(EventKind::Set)
+            });
             narrow_children(tx, child);
         }
     }
@@ -78,8 +83,8 @@ fn unlink(tx: &mut Transaction<'_>, parent: Guest, child: Guest) {
 
 /// A VM's status names its parent and its children.
 fn touch(tx: &mut Transaction<'_>, guest: Guest) {
-    if let Some(vm) = guest.vm(tx.state).cloned() {
-        tx.state.vms.annotate(tx.cx, vm);
+    if let Guest::Vm(id) = guest {
+        tx.touch_vm(id);
     }
 }
 

@@ -25,8 +25,8 @@ pub(crate) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result
 /// The versions of a deleted image become ordinary images, because its name can pass to another.
 fn release_versions(tx: &mut Transaction<'_>, of: &str) {
     for version in tx.state.images.replaced_versions(of) {
-        for vm in tx.state.vms.clone().iter().filter(|vm| vm.spec.image == version.name) {
-            tx.state.vms.annotate(tx.cx, Vm::clone(vm));
+        for id in tx.state.vms.ids_where(|vm| vm.spec.image == version.name) {
+            tx.touch_vm(id);
         }
         tx.state.images.store(tx.cx, Image { replaced_by: None, ..version }, EventKind::Set);
     }

@@ -7,9 +7,9 @@ use super::owner::check_image_owner;
 use super::{ContainerInfo, ImportRequest};
 use crate::backup::RESTORED_CONTAINER;
 use crate::machine::transaction::Transaction;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
-use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State, Vm};
+use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State};
 use blixard_text::Refusal;
 use blixard_text::name::{of_replaced_image, of_update};
 
@@ -119,10 +119,11 @@ pub(super) fn replace(tx: &mut Transaction<'_>, mut current: Image, mut imported
         ..current.clone()
     };
     tx.state.images.store(tx.cx, replaced, if earlier.is_some() { EventKind::Set } else { EventKind::Created });
-    for vm in tx.state.vms.clone().iter().filter(|vm| vm.refers_to_image(&current.name)) {
-        let mut vm = Vm::clone(vm);
-        vm.rename_image(&current.name, &name);
-        store_vm(tx, vm, EventKind::Set);
+    for id in tx.state.vms.ids_where(|vm| vm.refers_to_image(&current.name)) {
+        tx.update_vm(id, |_, vm| {
+            vm.rename_image(&current.name, &name);
+            VmTransition::Changed(EventKind::Set)
+        });
     }
     let Image { id, name, created, users, .. } = current;
     tx.state.images.store(tx.cx, Image { id, name, created, users, updated_from, ..imported }, EventKind::Ready);

@@ -88,7 +88,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
     tx.cx.actor = None;
     loop {
         expire_vms(tx)?;
-        remove_unused_snapshots(tx)?;
+        remove_unused_snapshots(tx);
         settle_vms(tx)?;
         settle_volumes(tx);
         settle_jobs(tx);

@@ -3,7 +3,10 @@
 //! The preview is for that node's readers only. It is never stored or applied to, and nothing follows from it: no VM is
 //! restarted and no dependent job is released.
 
+use crate::Principal;
 use crate::machine::context::Context;
+use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
 use crate::{
     ActualState, Command, DesiredState, EntryId, Job, JobId, JobReport, LastChange, NodeId, ObjectKind, RestartPolicy,
     State, Vm, VmId, VmReport,
@@ -59,7 +62,12 @@ impl State {
             let kind = match exit {
                 Command::VmReport { vm, report, .. } => {
                     let Some(vm) = self.vms.get(*vm) else { continue };
-                    preview.vms.replace(&mut cx, vm.after_exit(report));
+                    let mut tx =
+                        Transaction { state: &mut preview, cx: &mut cx, by: &Principal::Agent, jobs_changed: 0 };
+                    tx.update_vm(vm.id, |_, shown| {
+                        *shown = vm.after_exit(report);
+                        VmTransition::Bookkeeping
+                    });
                     ObjectKind::Vm
                 }
                 Command::JobReport { job, report, .. } => {

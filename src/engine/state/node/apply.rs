@@ -119,7 +119,7 @@ pub(crate) fn node_verb(
             let at = tx.moment();
             let heirs: Vec<Node> = tx.state.nodes.iter().filter(|other| other.id != id).cloned().collect();
             change_vms_on(tx, id, |vm| vm.node_forgotten(&node.name, &heirs, at))?;
-            lose_disks_of(tx, &node)?;
+            lose_disks_of(tx, &node);
             tx.state.images.lose_copies_on(tx.cx, id);
             tx.state.jobs.lose_input_copies_on(id);
             lose_keys_on(tx, id);

@@ -6,7 +6,6 @@ use crate::machine::transaction::Transaction;
 use crate::recovery;
 use crate::support::keyword_enum::words;
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::volume::named;
 use crate::{
     DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
@@ -44,7 +43,9 @@ words!(
 
 pub(crate) fn create_operation(tx: &mut Transaction<'_>, request: &OperationRequest) -> Result<Reply, Refusal> {
     let (vm, kind) = match request {
-        OperationRequest::Backup { vm, plan } => (backup::begin(tx, *vm, *plan)?, OperationKind::Backup),
+        OperationRequest::Backup { vm, plan } => {
+            (tx.edit_vm(*vm, |tx, vm| backup::begin(tx, vm, *plan)).map(|_| *vm)?, OperationKind::Backup)
+        }
         OperationRequest::RestoreDisk { saved, disk_bytes, replace } => {
             (restore::begin_in_place(tx, saved, *disk_bytes, *replace)?, OperationKind::Restore)
         }
@@ -67,7 +68,7 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
         }
         return named::operation::cancel(tx, volume);
     }
-    let Some((mut vm, operation)) = running(tx.state, id) else {
+    let Some((vm, operation)) = running(tx.state, id) else {
         return match (verb, &record.error) {
             (OperationVerb::Cancel | OperationVerb::Abandon, Some(_)) | (OperationVerb::Finish, None) => {
                 Ok(Reply::Unchanged)
@@ -76,34 +77,31 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
             (_, None) => Err(Refusal::busy(format!("operation {id} is done already (busy)"))),
         };
     };
-    let change = match (verb, &operation.work) {
-        (OperationVerb::Cancel, _) => {
-            check_cancellable(tx.state, &vm, &operation)?;
-            fail(tx, &mut vm, &operation.work, "it was cancelled")
+    if let (OperationVerb::Renew, Work::Backup(_) | Work::Restore(_)) = (verb, &operation.work) {
+        tx.state.operations.renew(id, tx.cx);
+        return Ok(Reply::Done);
+    }
+    tx.edit_vm(vm, |tx, vm| match (verb, &operation.work) {
+        (OperationVerb::Cancel, work) => {
+            check_cancellable(tx.state, vm, &operation)?;
+            Ok(fail(tx, vm, work, "it was cancelled"))
         }
-        (OperationVerb::Renew, Work::Backup(_) | Work::Restore(_)) => {
-            tx.state.operations.renew(id, tx.cx);
-            return Ok(Reply::Done);
-        }
-        (OperationVerb::Finish, Work::Backup(_)) => backup::end(&mut vm, Ok(())),
-        (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx, &mut vm, restore)?,
+        (OperationVerb::Finish, Work::Backup(_)) => Ok(backup::end(vm, Ok(()))),
+        (OperationVerb::Finish, Work::Restore(restore)) => restore::finish(tx, vm, restore),
         (OperationVerb::Abandon, work @ (Work::Backup(_) | Work::Restore(_))) => {
-            fail(tx, &mut vm, work, "its client did not finish it")
+            Ok(fail(tx, vm, work, "its client did not finish it"))
         }
-        (OperationVerb::Renew | OperationVerb::Finish | OperationVerb::Abandon, _) => {
-            return Err(needs_client(verb));
-        }
-    };
-    apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+        (OperationVerb::Renew | OperationVerb::Finish | OperationVerb::Abandon, _) => Err(needs_client(verb)),
+    })
 }
 
 fn needs_client(verb: OperationVerb) -> Refusal {
     Refusal::invalid(format!("invalid verb: only a backup or a restore takes '{verb}'"))
 }
 
-fn running(state: &State, id: OperationId) -> Option<(Vm, Operation)> {
+fn running(state: &State, id: OperationId) -> Option<(VmId, Operation)> {
     let vm = state.vms.get(state.operations.get(id)?.vm)?;
-    Some((Vm::clone(vm), vm.operations.numbered(id)?.clone()))
+    Some((vm.id, vm.operations.numbered(id)?.clone()))
 }
 
 /// Ends an operation without its node, and undoes its records.
@@ -127,9 +125,8 @@ fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmT
 
 fn fail_each(tx: &mut Transaction<'_>, ids: Vec<OperationId>, reason: &str) -> Result<(), Refusal> {
     for id in ids {
-        if let Some((mut vm, operation)) = running(tx.state, id) {
-            let change = fail(tx, &mut vm, &operation.work, reason);
-            apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
+        if let Some((vm, operation)) = running(tx.state, id) {
+            tx.edit_vm(vm, |tx, vm| Ok(fail(tx, vm, &operation.work, reason)))?;
         }
     }
     Ok(())
@@ -159,25 +156,27 @@ pub(crate) fn node_lost(tx: &mut Transaction<'_>, node: NodeId) -> Result<(), Re
 }
 
 /// The node has made every check, and asks to take the first step that cannot be undone.
-pub(crate) fn make_irreversible(tx: &mut Transaction<'_>, mut vm: Vm, id: OperationId) -> Result<Reply, Refusal> {
+pub(crate) fn make_irreversible(
+    tx: &mut Transaction<'_>,
+    vm: &mut Vm,
+    id: OperationId,
+) -> Result<VmTransition, Refusal> {
     let is_holder = vm.disk_node() == Some(tx.cx.node);
     let Some(operation) = vm.operations.running.iter_mut().find(|operation| is_holder && operation.id == Some(id))
     else {
         return Err(Refusal::stale(format!("operation {id} has ended, or has moved to another node")));
     };
     if std::mem::replace(&mut operation.is_irreversible, true) {
-        return Ok(Reply::Unchanged);
+        return Ok(VmTransition::Unchanged);
     }
     match operation.work.kind() {
         OperationKind::Revert if vm.is_active() => {
             vm.kill_for_revert();
-            store_vm(tx, vm, EventKind::Stopping);
-            return Ok(Reply::Done);
+            return Ok(VmTransition::Changed(EventKind::Stopping));
         }
-        OperationKind::WriteDisk => restore::commit(&mut vm),
+        OperationKind::WriteDisk => restore::commit(vm),
         _ => {}
     }
-    tx.state.vms.annotate(tx.cx, vm);
     tx.cx.touch(ObjectKind::Operation);
-    Ok(Reply::Done)
+    Ok(VmTransition::Observed)
 }

@@ -5,35 +5,34 @@
 use super::admit::{admit, check_not_read};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::volume::snapshot::{BASES_MAX, take_temporary};
-use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, VmId, Work};
+use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, Work};
 use blixard_text::Refusal;
 
-pub(super) fn begin(tx: &mut Transaction<'_>, id: VmId, plan: Option<PlanId>) -> Result<VmId, Refusal> {
-    let mut vm = tx.state.vms.existing(id)?;
+pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, plan: Option<PlanId>) -> Result<VmTransition, Refusal> {
+    let id = vm.id;
     tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
     if plan.is_some() {
         tx.check_permission(AccessTarget::Cluster, Permission::Administer, "plan=")?;
     }
     vm.check_has_disk()?;
-    tx.state.check_pools_usable(&vm)?;
-    admit(tx.state, &vm, OperationKind::Backup)?;
+    tx.state.check_pools_usable(vm)?;
+    admit(tx.state, vm, OperationKind::Backup)?;
     // An older client, or a removal that failed, may have left the snapshot of an earlier backup.
     let left = vm
         .volume
         .snapshots
         .iter()
         .filter(|snapshot| snapshot.origin == SnapshotOrigin::Backup && snapshot.base_of.is_none());
-    let left: Vec<_> = left.map(|left| left.id).filter(|id| check_not_read(tx.state, &vm, Some(*id)).is_ok()).collect();
-    let (snapshot, change) = take_temporary(tx, &mut vm, "backup")?;
+    let left: Vec<_> = left.map(|left| left.id).filter(|id| check_not_read(tx.state, vm, Some(*id)).is_ok()).collect();
+    let (snapshot, change) = take_temporary(tx, vm, "backup")?;
     left.into_iter().for_each(|id| vm.queue_removal(id));
     let other_bases = vm.volume.snapshots.iter().filter(|one| one.base_of.is_some() && one.base_of != plan).count();
     if let Some(taken) = vm.volume.snapshot_mut(snapshot).filter(|_| other_bases < BASES_MAX) {
         taken.base_of = plan.filter(|plan| tx.state.plans.get(*plan).is_some());
     }
     vm.operations.begin(Work::Backup(snapshot));
-    apply_vm_change(tx, vm, change, OnNoCapacity::Refuse).map(|_| id)
+    Ok(change)
 }
 
 pub(super) fn end(vm: &mut Vm, outcome: Result<(), &str>) -> VmTransition {

@@ -7,7 +7,6 @@ use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::vm::VmTransition;
 use crate::vm::create::{ImageNeed, admit_vm};
-use crate::vm::lifecycle::store_vm;
 use crate::vm::service::with_permitted_secrets;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, undo_reservation};
@@ -84,9 +83,7 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
     let spec = with_permitted_secrets(tx, owner, spec.clone());
     let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), &spec, owner, ImageNeed::Data)? };
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
-    let id = vm.id;
-    store_vm(tx, vm, EventKind::Created);
-    Ok(id)
+    Ok(tx.add_vm(vm))
 }
 
 pub(super) fn begin_in_place(
@@ -96,29 +93,30 @@ pub(super) fn begin_in_place(
     replace: bool,
 ) -> Result<VmId, Refusal> {
     saved.check()?;
-    let mut vm = target(tx.state, saved, replace)?;
-    let id = vm.id;
+    let id = target(tx.state, saved, replace)?;
     tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
-    if vm.volume.is_missing() && vm.operations.is_empty() {
-        vm.node = None;
-    }
-    admit(tx.state, &vm, OperationKind::Restore)?;
-    let keeps_disk = !replace && !vm.volume.is_missing();
-    if keeps_disk {
-        vm.check_not_active("its volumes can be restored")?;
-    } else {
-        reserve_disk(tx, &mut vm, disk_bytes)?;
-    }
-    // The old deadline would delete what is restored.
-    if vm.expires_at_ms.take().is_some() || vm.spec.expires_volumes() {
-        vm.spec = VmSpec { expires_ms: None, expire_volumes: None, ..VmSpec::clone(&vm.spec) }.into();
-    }
-    begin(tx, &mut vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
-    if keeps_disk && tx.rules().checks_memory_on_volume_restore() {
-        // A suspended guest would resume with a cache that is newer than its volumes.
-        vm.check_fits_memory(tx.rules())?;
-    }
-    store_vm(tx, vm, EventKind::Restoring);
+    tx.edit_vm(id, |tx, vm| {
+        if vm.volume.is_missing() && vm.operations.is_empty() {
+            vm.node = None;
+        }
+        admit(tx.state, vm, OperationKind::Restore)?;
+        let keeps_disk = !replace && !vm.volume.is_missing();
+        if keeps_disk {
+            vm.check_not_active("its volumes can be restored")?;
+        } else {
+            reserve_disk(tx, vm, disk_bytes)?;
+        }
+        // The old deadline would delete what is restored.
+        if vm.expires_at_ms.take().is_some() || vm.spec.expires_volumes() {
+            vm.spec = VmSpec { expires_ms: None, expire_volumes: None, ..VmSpec::clone(&vm.spec) }.into();
+        }
+        begin(tx, vm, Restore { saved: saved.clone(), keeps_disk, ..Restore::default() }, replace)?;
+        if keeps_disk && tx.rules().checks_memory_on_volume_restore() {
+            // A suspended guest would resume with a cache that is newer than its volumes.
+            vm.check_fits_memory(tx.rules())?;
+        }
+        Ok(VmTransition::Changed(EventKind::Restoring))
+    })?;
     Ok(id)
 }
 
@@ -165,18 +163,18 @@ fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, mut restore: Restore, replace: b
 }
 
 /// The VM that was saved. A name can pass to another VM, so it selects one only for an explicit replacement.
-fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<Vm, Refusal> {
+fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<VmId, Refusal> {
     let same = saved.identity.and_then(|identity| state.vms.get(identity.id).filter(|vm| vm.identity() == identity));
     let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
     match (same.filter(|vm| vm.actual != ActualState::Deleting), named) {
-        (Some(vm), _) if vm.volume.is_missing() => Ok(Vm::clone(vm)),
+        (Some(vm), _) if vm.volume.is_missing() => Ok(vm.id),
         (Some(saved), Some(named)) if replace && saved.id != named.id => Err(Refusal::invalid(format!(
             "invalid request: the backup is of {}, but its name now belongs to vm {}; choose one with --name",
             saved.display_name(),
             named.id
         ))),
-        (Some(vm), _) | (None, Some(vm)) if replace => Ok(Vm::clone(vm)),
-        (Some(vm), _) if saved.volumes.iter().any(|volume| is_missing(state, vm, volume)) => Ok(Vm::clone(vm)),
+        (Some(vm), _) | (None, Some(vm)) if replace => Ok(vm.id),
+        (Some(vm), _) if saved.volumes.iter().any(|volume| is_missing(state, vm, volume)) => Ok(vm.id),
         (_, Some(vm)) => Err(Refusal::exists(format!(
             "{} already exists; restore a copy under another name (--name), or replace its disk (--replace)",
             vm.display_name()

@@ -12,7 +12,7 @@ use super::{OperationKind, VmOperations, Work, admit};
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::ids;
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::check_volume_failover;
 use crate::volume::named::placement::free_bytes;
@@ -229,8 +229,11 @@ pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report:
 /// A VM counts as running during the short pause for a switch. Without its daemon, that pause lasts.
 pub(crate) fn show_pauses_on(tx: &mut Transaction<'_>, node: NodeId) {
     let is_hidden = |vm: &&Arc<Vm>| vm.actual == ActualState::Running && vm.is_paused_for_move();
-    for vm in Vec::from_iter(tx.state.vms.on_node(node).filter(is_hidden).cloned()) {
-        store_vm(tx, Vm { actual: ActualState::Paused, ..Vm::clone(&vm) }, EventKind::Paused);
+    for id in ids(tx.state.vms.on_node(node).filter(is_hidden)) {
+        tx.update_vm(id, |_, vm| {
+            vm.actual = ActualState::Paused;
+            VmTransition::Changed(EventKind::Paused)
+        });
     }
 }
 

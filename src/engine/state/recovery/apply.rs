@@ -1,12 +1,12 @@
 //! The verb `recover`, the reports of a recovery's target, and what the loss or return of a node does to recoveries.
 
+use super::Automatic;
 use super::stranded::CHOOSE_UNSAVED;
-use super::switch::switch;
+use super::switch::{start_after_switch, switch};
 use super::{Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, policy};
 use crate::event::truncate_message;
 use crate::machine::transaction::Transaction;
 use crate::vm::device::ATTACHED_VOLUMES_MAX;
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::vm::{ERROR_BYTES_MAX, VmTransition};
 use crate::volume::named::settle::store_volume;
 use crate::{ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Reply, State, Vm, VmId, Work};
@@ -35,11 +35,8 @@ pub(crate) fn recover(tx: &mut Transaction<'_>, id: NodeId, request: &RecoveryRe
         return Ok(Reply::Unchanged);
     }
     for vm in chosen {
-        // An earlier VM's recovery may have changed this one.
-        let mut vm = tx.state.vms.existing(vm.id)?;
-        if let Err(refusal) = begin(tx, vm.clone(), &node, request.choices, false) {
-            let event = vm.record_failure(&node, &refusal.message);
-            store_vm(tx, vm, event);
+        if let Err(refusal) = begin(tx, vm.id, &node, request.choices, None) {
+            tx.update_vm(vm.id, |_, vm| VmTransition::Changed(vm.record_failure(&node, &refusal.message)));
         }
     }
     Ok(Reply::Done)
@@ -84,23 +81,36 @@ fn chosen_vms(state: &State, node: &Node, request: &RecoveryRequest) -> Result<V
     Ok(chosen)
 }
 
-/// Starts the recovery of a stranded VM that cannot be running. A refusal changes nothing.
+/// Starts the recovery of a stranded VM that cannot be running. Only an automatic one has a schedule. A refusal changes
+/// nothing.
 pub(super) fn begin(
     tx: &mut Transaction<'_>,
-    mut vm: Vm,
+    id: VmId,
     node: &Node,
     choices: Choices,
-    is_automatic: bool,
+    schedule: Option<Automatic>,
 ) -> Result<(), Refusal> {
+    let vm = tx.state.vms.existing(id)?;
     let (target, reserved) = tx.state.plan_recovery(&vm, node.id, choices)?;
     let mut lost = Vec::new();
     for key in tx.state.lost_disks(&vm, node.id) {
         lost.push(if let DiskKey::Named(volume) = key { Some(volume) } else { None });
     }
-    let attempt = tx.cx.seq;
+    let (attempt, is_automatic) = (tx.cx.seq, schedule.is_some());
     let recovery = Recovery { from: node.id, target, attempt, lost, reserved, choices, is_automatic, backup: None };
+    let mark_pending = |vm: &mut Vm| {
+        vm.set_outcome(node, Outcome::Pending);
+        if let Some(schedule) = schedule {
+            vm.set_schedule(schedule);
+        }
+    };
     if recovery.lost.is_empty() {
-        return switch(tx, vm, &recovery, &[]);
+        tx.edit_vm(id, |tx, vm| {
+            mark_pending(vm);
+            switch(tx, vm, &recovery, &[])
+        })?;
+        start_after_switch(tx, id);
+        return Ok(());
     }
     // A move from the lost node cannot finish, and would compete for the place on the target.
     for mut volume in Vec::from_iter(recovery.volumes(tx.state).filter(|volume| volume.target().is_some()).cloned()) {
@@ -108,16 +118,16 @@ pub(super) fn begin(
         store_volume(tx, volume, None);
     }
     let is_moving = recovery.has_first_disk() && vm.operations.disk_move().is_some();
-    vm.operations.begin(Work::Recover(recovery));
-    vm.set_outcome(node, Outcome::Pending);
-    vm.explain_wait(&format!("it is being restored from a backup, because node '{}' is lost", node.name));
+    let recovering = VmTransition::Changed(EventKind::Recovering(node.name.as_str().into()));
+    tx.update_vm(id, |_, vm| {
+        vm.operations.begin(Work::Recover(recovery));
+        mark_pending(vm);
+        vm.explain_wait(&format!("it is being restored from a backup, because node '{}' is lost", node.name));
+        if is_moving { vm.abort_disk_move("the node that has the disk is lost") } else { recovering.clone() }
+    });
     if is_moving {
-        let change = vm.abort_disk_move("the node that has the disk is lost");
-        let id = vm.id;
-        apply_vm_change(tx, vm, change, OnNoCapacity::Wait)?;
-        vm = tx.state.vms.existing(id)?;
+        tx.update_vm(id, |_, _| recovering);
     }
-    store_vm(tx, vm, EventKind::Recovering(node.name.as_str().into()));
     Ok(())
 }
 
@@ -127,7 +137,7 @@ pub(crate) fn reported(
     attempt: u64,
     report: &RecoveryReport,
 ) -> Result<Reply, Refusal> {
-    let mut vm = tx.state.vms.existing(id)?;
+    let vm = tx.state.vms.existing(id)?;
     let current = vm.operations.recovery().filter(|own| own.attempt == attempt && own.target == tx.cx.node);
     let Some(mut recovery) = current.cloned() else {
         return Err(Refusal::stale(format!("the recovery of vm {id} has ended, or has moved to another node")));
@@ -137,31 +147,34 @@ pub(crate) fn reported(
         RecoveryReport::Chosen(backup) => {
             check_names(backup)?;
             if let Some(reason) = objection(tx.state, &vm, &recovery, backup) {
-                return end(tx, vm, &reason);
+                return end(tx, vm.id, &reason);
             }
             recovery.backup = Some(backup.clone());
         }
         RecoveryReport::Stalled { reason } => problem = Some(truncate_message(reason, ERROR_BYTES_MAX)),
-        RecoveryReport::Failed { reason } => return end(tx, vm, reason),
+        RecoveryReport::Failed { reason } => return end(tx, vm.id, reason),
         RecoveryReport::Done { .. } if recovery.backup.is_none() && recovery.needs_backup(tx.state, &vm) => {
-            return end(tx, vm, "one of its volumes needs a backup by now; try again");
+            return end(tx, vm.id, "one of its volumes needs a backup by now; try again");
         }
         RecoveryReport::Done { skipped } => {
             // Its owner may have lowered max-loss= meanwhile.
             if let Some(reason) =
                 recovery.backup.as_ref().and_then(|backup| objection(tx.state, &vm, &recovery, backup))
             {
-                return end(tx, vm, &reason);
+                return end(tx, vm.id, &reason);
             }
-            switch(tx, vm, &recovery, skipped)?;
+            tx.edit_vm(id, |tx, vm| switch(tx, vm, &recovery, skipped))?;
+            start_after_switch(tx, id);
             return Ok(Reply::Done);
         }
     }
-    if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
-        operation.work = Work::Recover(recovery);
-        operation.problem = problem;
-    }
-    tx.state.vms.annotate(tx.cx, vm);
+    tx.update_vm(id, |_, vm| {
+        if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
+            operation.work = Work::Recover(recovery);
+            operation.problem = problem;
+        }
+        VmTransition::Observed
+    });
     tx.cx.touch(ObjectKind::Operation);
     Ok(Reply::Done)
 }
@@ -188,9 +201,8 @@ fn objection(state: &State, vm: &Vm, recovery: &Recovery, backup: &SavedBackup) 
     if recovery.is_automatic { policy::objection(state, vm, recovery.from, backup) } else { None }
 }
 
-fn end(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) -> Result<Reply, Refusal> {
-    let change = fail(tx, &mut vm, reason);
-    apply_vm_change(tx, vm, change, OnNoCapacity::Wait)
+fn end(tx: &mut Transaction<'_>, id: VmId, reason: &str) -> Result<Reply, Refusal> {
+    tx.edit_vm(id, |tx, vm| Ok(fail(tx, vm, reason)))
 }
 
 /// Ends the VM's recovery, which leaves the VM as it was.
@@ -240,31 +252,34 @@ fn announce_volumes(tx: &mut Transaction<'_>, recovery: &Recovery) {
 
 /// Gives other targets to the recoveries onto a node that has just been lost.
 pub(crate) fn node_lost(tx: &mut Transaction<'_>, lost: &Node) -> Result<(), Refusal> {
-    for mut vm in Vec::from_iter(tx.state.recovering_to(lost.id).into_iter().cloned()) {
-        let Some(old) = vm.operations.recovery().cloned() else { continue };
-        let (target, reserved) = match tx.state.plan_recovery(&vm, old.from, old.choices) {
-            Ok(planned) => planned,
-            Err(refusal) => {
-                end(tx, vm, &format!("its target, node '{}', was lost too; {}", lost.name, refusal.message))?;
-                continue;
-            }
-        };
-        announce_volumes(tx, &old);
-        if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
-            operation.work = Work::Recover(Recovery { target, reserved, attempt: tx.cx.seq, backup: None, ..old });
-            operation.problem = None;
-        }
-        let name = tx.state.nodes.existing(target)?.name;
-        store_vm(tx, vm, EventKind::Moving(name.into()));
+    for id in Vec::from_iter(tx.state.recovering_to(lost.id).iter().map(|vm| vm.id)) {
+        tx.edit_vm(id, |tx, vm| change_target(tx, vm, lost))?;
     }
     Ok(())
+}
+
+fn change_target(tx: &mut Transaction<'_>, vm: &mut Vm, lost: &Node) -> Result<VmTransition, Refusal> {
+    let Some(old) = vm.operations.recovery().cloned() else { return Ok(VmTransition::Unchanged) };
+    let (target, reserved) = match tx.state.plan_recovery(vm, old.from, old.choices) {
+        Ok(planned) => planned,
+        Err(refusal) => {
+            return Ok(fail(tx, vm, &format!("its target, node '{}', was lost too; {}", lost.name, refusal.message)));
+        }
+    };
+    announce_volumes(tx, &old);
+    if let Some(operation) = vm.operations.get_mut(OperationKind::Recover) {
+        operation.work = Work::Recover(Recovery { target, reserved, attempt: tx.cx.seq, backup: None, ..old });
+        operation.problem = None;
+    }
+    let name = tx.state.nodes.existing(target)?.name;
+    Ok(VmTransition::Changed(EventKind::Moving(name.into())))
 }
 
 /// The VMs that have not been switched yet go on with the newer data on their own node.
 pub(crate) fn node_back(tx: &mut Transaction<'_>, node: &Node) -> Result<(), Refusal> {
     for vm in Vec::from_iter(tx.state.vms_tied_to(node.id).into_iter().cloned()) {
         if vm.operations.recovery().is_some_and(|recovery| recovery.from == node.id) {
-            end(tx, vm, &format!("node '{}' is back, and the VM keeps its data there", node.name))?;
+            end(tx, vm.id, &format!("node '{}' is back, and the VM keeps its data there", node.name))?;
         }
     }
     drop_records(tx, node.id);
@@ -289,11 +304,12 @@ pub(crate) fn node_forgotten(tx: &mut Transaction<'_>, node: &Node) -> Result<()
 
 /// Removes the records of the recoveries from this node that have not succeeded.
 fn drop_records(tx: &mut Transaction<'_>, node: NodeId) {
-    let is_stale = |vm: &&Arc<Vm>| vm.recovery.as_ref().is_some_and(|record| record.node == node && !record.is_done());
-    for vm in Vec::from_iter(tx.state.vms.iter().filter(is_stale).cloned()) {
-        let mut vm = Vm::clone(&vm);
-        vm.drop_recovery_record();
-        tx.state.vms.annotate(tx.cx, vm);
+    let is_stale = |vm: &Vm| vm.recovery.as_ref().is_some_and(|record| record.node == node && !record.is_done());
+    for id in tx.state.vms.ids_where(is_stale) {
+        tx.update_vm(id, |_, vm| {
+            vm.drop_recovery_record();
+            VmTransition::Observed
+        });
     }
 }
 

@@ -5,7 +5,7 @@
 use super::apply::begin;
 use super::{Automatic, Choices, Outcome};
 use crate::machine::transaction::Transaction;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{EventKind, HaPolicy, Node, OperationKind, Vm};
 use blixard_text::time::rfc3339;
 use blixard_util::mutants::{Mutant, injected};
@@ -30,13 +30,13 @@ pub(crate) fn settle(tx: &mut Transaction<'_>) {
         vms.sort_by_key(|vm| std::cmp::Reverse(vm.spec.priority));
         for id in Vec::from_iter(vms.into_iter().map(|vm| vm.id)) {
             if let Ok(vm) = tx.state.vms.existing(id) {
-                step(tx, vm, &node);
+                step(tx, &vm, &node);
             }
         }
     }
 }
 
-fn step(tx: &mut Transaction<'_>, mut vm: Vm, node: &Node) {
+fn step(tx: &mut Transaction<'_>, vm: &Vm, node: &Node) {
     let has_other_loss = vm.recovery.as_ref().is_some_and(|record| record.node != node.id && !record.is_done());
     if vm.operations.has(OperationKind::Recover) || has_other_loss {
         return;
@@ -44,9 +44,11 @@ fn step(tx: &mut Transaction<'_>, mut vm: Vm, node: &Node) {
     if !vm.wants_restore() {
         // Its owner has stopped it, or has changed ha=.
         if vm.schedule().is_some() {
-            vm.recovery = None;
-            vm.explain_wait(&format!("node '{}' is lost; see 'blixard node recover'", node.name));
-            tx.state.vms.annotate(tx.cx, vm);
+            tx.update_vm(vm.id, |_, vm| {
+                vm.recovery = None;
+                vm.explain_wait(&format!("node '{}' is lost; see 'blixard node recover'", node.name));
+                VmTransition::Observed
+            });
         }
         return;
     }
@@ -56,43 +58,42 @@ fn step(tx: &mut Transaction<'_>, mut vm: Vm, node: &Node) {
                       sure that the host is off, then use 'blixard node recover'";
         // Once only, so that the outcome of an admin's attempt stays visible.
         if vm.schedule().is_none() {
-            show_obstacle(tx, vm, node, Automatic { due_ms: None, ..schedule }, reason);
+            tx.update_vm(vm.id, |_, vm| show_obstacle(vm, node, Automatic { due_ms: None, ..schedule }, reason));
         }
         return;
     }
     let Some(due_ms) = schedule.due_ms else { return };
     if tx.cx.now.millis() < due_ms {
         if vm.schedule() != Some(schedule) {
-            show_wait(tx, vm, node, schedule, due_ms);
+            tx.update_vm(vm.id, |tx, vm| show_wait(tx, vm, node, schedule, due_ms));
         }
         return;
     }
-    let mut attempt = vm.clone();
-    attempt.set_outcome(node, Outcome::Pending);
-    attempt.set_schedule(schedule);
-    if let Err(refusal) = begin(tx, attempt, node, Choices::default(), true) {
-        show_obstacle(tx, vm, node, schedule, &refusal.message);
+    if let Err(refusal) = begin(tx, vm.id, node, Choices::default(), Some(schedule)) {
+        tx.update_vm(vm.id, |_, vm| show_obstacle(vm, node, schedule, &refusal.message));
     }
 }
 
-fn show_wait(tx: &mut Transaction<'_>, mut vm: Vm, node: &Node, schedule: Automatic, due_ms: u64) {
+fn show_wait(tx: &Transaction<'_>, vm: &mut Vm, node: &Node, schedule: Automatic, due_ms: u64) -> VmTransition {
     let time = rfc3339(tx.state.clocks.wall().wall_ms(due_ms));
     let message = format!("unless node '{}' returns, ha=restore restores it from a backup at {time}", node.name);
     vm.set_outcome(node, Outcome::Pending);
     vm.set_schedule(schedule);
     vm.explain_wait(&message);
-    store_vm(tx, vm, EventKind::trouble(&message));
+    VmTransition::Changed(EventKind::trouble(&message))
 }
 
 /// Only the first obstacle raises an event, because the text of one may change with every VM that starts or stops.
-fn show_obstacle(tx: &mut Transaction<'_>, mut vm: Vm, node: &Node, schedule: Automatic, reason: &str) {
+fn show_obstacle(vm: &mut Vm, node: &Node, schedule: Automatic, reason: &str) -> VmTransition {
     let before = vm.recovery.clone();
     let had_failed = before.as_ref().is_some_and(|record| matches!(record.outcome, Outcome::Failed(_)));
     let event = vm.record_failure(node, reason);
     vm.set_schedule(schedule);
     if !had_failed {
-        store_vm(tx, vm, event);
+        VmTransition::Changed(event)
     } else if vm.recovery != before {
-        tx.state.vms.annotate(tx.cx, vm);
+        VmTransition::Observed
+    } else {
+        VmTransition::Unchanged
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Automatic, SavedBackup};
 use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
 use crate::{HaPolicy, Node, NodeId, State, Vm};
 use blixard_text::duration;
 use std::sync::Arc;
@@ -49,13 +50,13 @@ pub(super) fn give_up(vm: &mut Vm) {
 
 /// A node that has returned may have a plan or room.
 pub(super) fn retry_now(tx: &mut Transaction<'_>) {
-    let is_delayed = |vm: &&Arc<Vm>| vm.schedule().is_some_and(|own| own.failures > 0 && own.due_ms.is_some());
-    for vm in Vec::from_iter(tx.state.vms.iter().filter(is_delayed).cloned()) {
-        let mut vm = Vm::clone(&vm);
-        if let Some(schedule) = vm.schedule() {
+    let is_delayed = |vm: &Vm| vm.schedule().is_some_and(|own| own.failures > 0 && own.due_ms.is_some());
+    for id in tx.state.vms.ids_where(is_delayed) {
+        tx.update_vm(id, |_, vm| {
+            let Some(schedule) = vm.schedule() else { return VmTransition::Unchanged };
             vm.set_schedule(Automatic { failures: 0, ..schedule });
-            tx.state.vms.annotate(tx.cx, vm);
-        }
+            VmTransition::Observed
+        });
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::kept::{keep_disk, keep_in_place};
 use super::{Outcome, Recovery, Unsaved};
+use crate::ActualState;
+use crate::VmId;
 use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
 use crate::operation::write::UNREPORTED;
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::vm::{ERROR_BYTES_MAX, Retries, VmTransition};
 use crate::volume::named::settle::store_volume;
 use crate::{Contents, DesiredState, EventKind, NamedVolume, Node, OperationKind, Vm};
@@ -17,21 +18,21 @@ const SKIPPED_MAX: usize = 8;
 
 pub(super) fn switch(
     tx: &mut Transaction<'_>,
-    mut vm: Vm,
+    vm: &mut Vm,
     recovery: &Recovery,
     skipped: &[String],
-) -> Result<(), Refusal> {
+) -> Result<VmTransition, Refusal> {
     let lost = tx.state.nodes.existing(recovery.from)?;
     let should_run = vm.runs_after_recovery();
     vm.operations.end(OperationKind::Recover, Ok(()));
     let mut kept = Vec::new();
     if recovery.has_first_disk() {
-        kept.extend(replace_first_disk(tx, &mut vm, recovery, &lost));
+        kept.extend(replace_first_disk(tx, vm, recovery, &lost));
     } else if vm.node == Some(lost.id) {
         vm.operations.fail_write(UNREPORTED);
     }
     for volume in Vec::from_iter(recovery.volumes(tx.state).cloned()) {
-        kept.extend(replace_volume(tx, &mut vm, volume, recovery, &lost));
+        kept.extend(replace_volume(tx, vm, volume, recovery, &lost));
     }
     if !recovery.lost.is_empty() {
         // Saved memory would have a cache that is newer than the disks.
@@ -55,14 +56,15 @@ pub(super) fn switch(
         summary = format!("{summary}; kept volumes: {}", kept.join(", "));
     }
     vm.leave_lost_node(recovery, &lost, should_run);
-    let id = vm.id;
-    // This frees the reservation, which the start then takes.
-    store_vm(tx, vm, EventKind::Recovered(truncate_message(&summary, EVENT_MESSAGE_BYTES_MAX)));
-    if should_run {
-        let vm = tx.state.vms.existing(id)?;
-        apply_vm_change(tx, vm, VmTransition::Start, OnNoCapacity::Wait)?;
-    }
-    Ok(())
+    Ok(VmTransition::Changed(EventKind::Recovered(truncate_message(&summary, EVENT_MESSAGE_BYTES_MAX))))
+}
+
+/// Starts a VM that [`switch`] has left waiting. Storing the switch has freed the reservation, which the start takes.
+pub(super) fn start_after_switch(tx: &mut Transaction<'_>, id: VmId) {
+    tx.update_vm(
+        id,
+        |_, vm| if vm.actual == ActualState::Waiting { VmTransition::Start } else { VmTransition::Unchanged },
+    );
 }
 
 /// Returns the name of the kept volume.

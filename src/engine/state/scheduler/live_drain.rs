@@ -3,7 +3,7 @@
 use super::vm_placement::place_migration;
 use crate::machine::transaction::Transaction;
 use crate::operation::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{Node, NodeId, State, Vm};
 
 /// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
@@ -17,9 +17,8 @@ pub(super) fn start_migrations(tx: &mut Transaction<'_>, id: NodeId) {
         && tx.state.vms.migrating_from(id).count() < MIGRATIONS_MAX
         && let Some((vm, target)) = next_to_migrate(tx.state, id)
     {
-        let mut vm = vm.clone();
-        let event = vm.begin_migration(target, None, tx.cx.seq);
-        store_vm(tx, vm, event);
+        let (vm, target) = (vm.id, target.clone());
+        tx.update_vm(vm, |tx, vm| VmTransition::Changed(vm.begin_migration(&target, None, tx.cx.seq)));
     }
 }
 

@@ -16,8 +16,9 @@ use crate::machine::transaction::Transaction;
 use crate::node::apply::{change_node, remove_node};
 use crate::operation::Relocation;
 use crate::operation::admit::holder;
+use crate::vm::VmTransition;
 use crate::vm::WaitKey;
-use crate::vm::lifecycle::{start_vm_on, store_vm};
+use crate::vm::ids;
 use crate::volume::named::settle::settle_volumes_on;
 use crate::{
     ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId, Work,
@@ -120,7 +121,9 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
             continue;
         }
         if let Ok(placed) = place(tx.state, &vm, None) {
-            start_vm_on(tx, Vm::clone(&vm), &placed, false);
+            tx.update_vm(vm.id, |tx, vm| {
+                VmTransition::Changed(vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq))
+            });
             continue;
         }
         if can_reserve && unplaced.len() < RESERVATION_CANDIDATES_MAX && lacks_only_capacity(tx.state, &vm) {
@@ -160,14 +163,14 @@ fn advance_drain(
     let no_fit = match next_to_move(tx, id) {
         Ok((vm, placed)) => {
             let node_name = tx.state.nodes.get(placed.node).map(|node| node.name.clone()).unwrap_or_default();
-            let mut vm = Vm::clone(&vm);
             tx.state.nodes.set_moving_vm(id, Some(vm.id));
-            let size = tx.rules().admits_relocation_size().then(|| vm.spec.size());
-            let event = match vm.may_move() {
-                true => vm.move_to(Relocation { target: placed.node, size }, &node_name),
-                false => vm.move_stopped_to(placed.node, &node_name, tx.cx.seq),
-            };
-            store_vm(tx, vm, event);
+            tx.update_vm(vm.id, |tx, vm| {
+                if !vm.may_move() {
+                    return VmTransition::Changed(vm.move_stopped_to(placed.node, &node_name, tx.cx.seq));
+                }
+                let size = tx.rules().admits_relocation_size().then(|| vm.spec.size());
+                VmTransition::Changed(vm.move_to(Relocation { target: placed.node, size }, &node_name))
+            });
             return Ok(false);
         }
         Err(no_fit) => no_fit,
@@ -233,12 +236,12 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
 /// Gives stopped VMs with a shared disk another node. Nothing is copied, so they need not go one at a time.
 fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
     let is_idle = |vm: &&Arc<Vm>| vm.volume.shared_storage.is_some() && vm.is_stopped();
-    for vm in tx.state.vms.on_node(id).filter(is_idle).take(VM_BATCH_MAX).cloned().collect::<Vec<_>>() {
-        if let Some(node) = place_elsewhere(tx.state, &vm, id).ok().and_then(|placed| tx.state.nodes.get(placed.node)) {
-            let mut vm = Vm::clone(&vm);
-            let event = vm.move_stopped_to(node.id, &node.name, tx.cx.seq);
-            store_vm(tx, vm, event);
-        }
+    for vm in ids(tx.state.vms.on_node(id).filter(is_idle).take(VM_BATCH_MAX)) {
+        tx.update_vm(vm, |tx, vm| {
+            let Ok(placed) = place_elsewhere(tx.state, vm, id) else { return VmTransition::Unchanged };
+            let Some(node) = tx.state.nodes.get(placed.node) else { return VmTransition::Unchanged };
+            VmTransition::Changed(vm.move_stopped_to(node.id, &node.name, tx.cx.seq))
+        });
     }
 }
 
@@ -246,11 +249,9 @@ fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
 fn unassign_stopped_vms(tx: &mut Transaction<'_>, id: NodeId) -> bool {
     let is_unassignable =
         |vm: &&Arc<Vm>| (vm.is_diskless() || vm.volume.is_missing()) && vm.is_stopped() && vm.operations.is_empty();
-    let stopped: Vec<Arc<Vm>> = tx.state.vms.on_node(id).filter(is_unassignable).take(VM_BATCH_MAX).cloned().collect();
+    let stopped = ids(tx.state.vms.on_node(id).filter(is_unassignable).take(VM_BATCH_MAX));
     for vm in &stopped {
-        let mut vm = Vm::clone(vm);
-        let event = vm.unassign();
-        store_vm(tx, vm, event);
+        tx.update_vm(*vm, |_, vm| VmTransition::Changed(vm.unassign()));
     }
     stopped.len() == VM_BATCH_MAX
 }

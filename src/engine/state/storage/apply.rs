@@ -5,7 +5,6 @@ use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change};
 use crate::volume::named::settle::store_volume;
 use crate::{ActualState, EventKind, HealthState, ObjectKind, Reply, State, Subject, Vm};
 use blixard_text::{Refusal, name};
@@ -124,9 +123,8 @@ fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal
     }
     let is_on_it = |vm: &Vm| !vm.is_diskless() && vm.volume.shared_storage == id;
     let volumes = Vec::from_iter(tx.state.volumes.iter().filter(|volume| volume.shared_storage == id).cloned());
-    let users = tx.state.vms.iter().filter(|vm| is_on_it(vm) || volumes.iter().any(|volume| volume.vm == Some(vm.id)));
-    let users = Vec::from_iter(users.map(|vm| Vm::clone(vm)));
-    if let Some(vm) = users.iter().find(|vm| vm.is_active()) {
+    let is_user = |vm: &Vm| is_on_it(vm) || volumes.iter().any(|volume| volume.vm == Some(vm.id));
+    if let Some(vm) = tx.state.vms.iter().find(|vm| vm.is_active() && is_user(vm)) {
         return busy(&format!("{} uses it; kill that first", vm.display_name()));
     }
     let cause = format!("storage '{}' was forgotten", storage.name);
@@ -134,15 +132,15 @@ fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal
         let event = volume.mark_missing(&cause, tx.moment());
         store_volume(tx, volume, Some(event));
     }
-    for mut vm in users.into_iter().filter(is_on_it) {
-        vm.abandon_operations(&cause);
-        let change = if vm.actual == ActualState::Deleting {
-            VmTransition::Remove
-        } else {
+    for id in tx.state.vms.ids_where(is_on_it) {
+        tx.update_vm(id, |tx, vm| {
+            vm.abandon_operations(&cause);
+            if vm.actual == ActualState::Deleting {
+                return VmTransition::Remove;
+            }
             vm.mark_missing(vm.actual == ActualState::Defined, tx.moment());
             VmTransition::Changed(EventKind::trouble(&cause))
-        };
-        apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)?;
+        });
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::hostdev::assign::check_hostdevs;
 use crate::image::apply::set_image_users;
 use crate::machine::transaction::Transaction;
 use crate::network::apply::set_pool;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{AccessTarget, EventKind, Permission, Vm, VmSpec};
 use blixard_ipam::PoolSettings;
 use blixard_text::Refusal;
@@ -77,9 +77,11 @@ pub(crate) fn unshare_all(tx: &mut Transaction<'_>, user: &String) -> Result<(),
     // An empty list would open a pool or an image to everyone.
     let restricted = |users: &[String]| if users.len() > 1 { without(users) } else { vec![ANONYMOUS_USER.to_owned()] };
     let before = tx.state.clone();
-    for vm in before.vms.iter().filter(|vm| vm.spec.users.contains(user)) {
-        let spec = Arc::new(VmSpec { users: without(&vm.spec.users), ..VmSpec::clone(&vm.spec) });
-        store_vm(tx, Vm { spec, ..Vm::clone(vm) }, EventKind::Set);
+    for id in before.vms.ids_where(|vm| vm.spec.users.contains(user)) {
+        tx.update_vm(id, |_, vm| {
+            Arc::make_mut(&mut vm.spec).users = without(&vm.spec.users);
+            VmTransition::Changed(EventKind::Set)
+        });
     }
     for pool in before.ipam.pools().filter(|pool| pool.settings().users().contains(user)) {
         let users = Some(restricted(pool.settings().users()));

@@ -3,7 +3,6 @@
 use super::VmTransition;
 use super::boot::{check_boot, check_image_change};
 use super::device::nic::set_nics;
-use super::lifecycle::{OnNoCapacity, apply_vm_change};
 use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::TreeAccess;
@@ -85,29 +84,32 @@ pub(crate) fn redefine(
             "invalid storage={wanted}: its disk is on '{current}'; use 'move' first"
         )));
     }
-    let mut vm = old.clone();
-    if given.pool() != old.spec.pool() || given.ip.is_some() {
-        change_address(tx, &mut vm, Some(given.pool()), given.ip)?;
-    }
-    let spec = Arc::new(redefined_spec(&vm.spec, given));
-    let new_owner = owner.filter(|owner| **owner != *old.owner);
-    let has_volumes = given.volumes.iter().all(|name| tx.state.volumes.is_attached(name, old));
-    if spec == old.spec && new_owner.is_none() && has_volumes && has_mounted_volumes(old) {
-        return Ok(Reply::Unchanged);
-    }
-    prepare_spec(tx, &mut vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish }, false)?;
-    check_no_cycle(tx.state, vm.id, &vm.owner, old.name.as_deref(), &spec)?;
-    vm.set(old.name.clone(), spec)?;
-    vm.forget_revoked_secrets(tx.state);
-    vm.fit_change_to_memory(tx.rules())?;
-    if vm.spec.expires_ms != old.spec.expires_ms {
-        vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
-    }
-    new_owner.map_or(Ok(()), |owner| change_owner(tx, &mut vm, owner))?;
-    attach_missing(tx, &mut vm, &given.volumes)?;
-    attach_mounts(tx, &mut vm)?;
-    check_quota(tx.state, &vm, vm.usage())?;
-    apply_vm_change(tx, vm, VmTransition::Changed(EventKind::Set), OnNoCapacity::Refuse)
+    tx.edit_vm(old.id, |tx, vm| {
+        if given.pool() != old.spec.pool() || given.ip.is_some() {
+            change_address(tx, vm, Some(given.pool()), given.ip)?;
+        }
+        let spec = Arc::new(redefined_spec(&vm.spec, given));
+        let new_owner = owner.filter(|owner| **owner != *old.owner);
+        let has_volumes = given.volumes.iter().all(|name| tx.state.volumes.is_attached(name, old));
+        if spec == old.spec && new_owner.is_none() && has_volumes && has_mounted_volumes(old) {
+            return Ok(VmTransition::Unchanged);
+        }
+        prepare_spec(tx, vm, &spec, if spec.publish == old.spec.publish { &[] } else { &spec.publish }, false)?;
+        check_no_cycle(tx.state, vm.id, &vm.owner, old.name.as_deref(), &spec)?;
+        vm.set(old.name.clone(), spec)?;
+        vm.forget_revoked_secrets(tx.state);
+        vm.fit_change_to_memory(tx.rules())?;
+        if vm.spec.expires_ms != old.spec.expires_ms {
+            vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
+        }
+        if let Some(owner) = new_owner {
+            change_owner(tx, vm, owner)?;
+        }
+        attach_missing(tx, vm, &given.volumes)?;
+        attach_mounts(tx, vm)?;
+        check_quota(tx.state, vm, vm.usage())?;
+        Ok(VmTransition::Changed(EventKind::Set))
+    })
 }
 
 fn redefined_spec(kept: &VmSpec, given: &VmSpec) -> VmSpec {

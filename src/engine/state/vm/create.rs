@@ -3,7 +3,6 @@
 use super::boot::{check_boot, resolve_boot};
 use super::device::nic::set_nics;
 use super::device::{LAYOUT_LATEST, Mac, layout_since};
-use super::lifecycle::store_vm;
 use super::service::{attach_mounts, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::family::inherit;
@@ -16,7 +15,7 @@ use crate::network::{check_low_ports, check_service_ports};
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::attach_missing;
 use crate::volume::snapshot;
-use crate::{EventKind, ObjectKind, Reply, Vm, VmSpec};
+use crate::{ObjectKind, Reply, Vm, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -39,9 +38,7 @@ pub(crate) fn create_vm(
     named_hosts::check_vm(tx.state, None, &spec)?;
     attach_missing(tx, &mut vm, &spec.volumes)?;
     attach_mounts(tx, &mut vm)?;
-    let reply = Reply::Created(vm.id.0);
-    store_vm(tx, vm, EventKind::Created);
-    Ok(reply)
+    Ok(Reply::Created(tx.add_vm(vm).0))
 }
 
 /// How much of its image a new VM needs.

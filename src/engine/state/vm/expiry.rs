@@ -1,7 +1,8 @@
 //! `expires=`: stops and deletes a VM at its deadline. Deadlines are checked at every log entry, and a node's timer
 //! appends an entry when one is due.
 
-use super::lifecycle::{OnNoCapacity, apply_vm_change};
+use super::VmTransition;
+use super::ids;
 use crate::call::deferred::pending_deletion;
 use crate::clocks::Step;
 use crate::machine::transaction::Transaction;
@@ -32,30 +33,35 @@ pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
     // A forced deletion may be waking it, so that its guest can flush its volumes.
     let is_leaving = |vm: &Vm| is_stopping(vm) || pending_deletion(tx.state, vm.id).is_some();
     let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_leaving(vm));
-    for id in Vec::from_iter(due.map(|vm| vm.id)) {
-        let mut vm = tx.state.vms.existing(id)?;
-        // The guest gets the time to unmount the volumes that outlive it.
-        let leaves_volumes = tx.state.volumes.attached_to(&vm).any(|volume| !volume.expires_with(&vm));
-        let stopped = vm.stop(if leaves_volumes { vm.spec.grace_ms } else { 0 })?;
-        apply_vm_change(tx, vm, stopped, OnNoCapacity::Wait)?;
-
-        let mut vm = tx.state.vms.existing(id)?;
-        let is_unused = !vm.operations.has(OperationKind::MoveStorage) && check_not_read(tx.state, &vm, None).is_ok();
-        if is_unused && let Ok(deleted) = delete_with_volumes(tx, &mut vm) {
-            apply_vm_change(tx, vm, deleted, OnNoCapacity::Wait)?;
-        }
+    for id in ids(due) {
+        tx.edit_vm(id, |tx, vm| {
+            // The guest gets the time to unmount the volumes that outlive it.
+            let leaves_volumes = tx.state.volumes.attached_to(vm).any(|volume| !volume.expires_with(vm));
+            vm.stop(if leaves_volumes { vm.spec.grace_ms } else { 0 })
+        })?;
+        tx.update_vm(id, |tx, vm| {
+            let is_in_use =
+                vm.operations.has(OperationKind::MoveStorage) || check_not_read(tx.state, vm, None).is_err();
+            if is_in_use {
+                return VmTransition::Unchanged;
+            }
+            // A later entry tries again, as when the guest has stopped.
+            delete_with_volumes(tx, vm).unwrap_or(VmTransition::Unchanged)
+        });
     }
     Ok(())
 }
 
 pub(crate) fn postpone_expiries(tx: &mut Transaction<'_>, step: Step) {
-    for vm in tx.state.vms.clone().iter() {
-        if let (Some(due_ms), Some(lifetime_ms)) = (vm.expires_at_ms, vm.spec.expires_ms)
-            && step.was_held_at(due_ms.saturating_sub(lifetime_ms))
-        {
-            tx.state
-                .vms
-                .annotate(tx.cx, Vm { expires_at_ms: Some(due_ms.saturating_add(step.by_ms)), ..Vm::clone(vm) });
-        }
+    for id in tx.state.vms.ids_where(|vm| vm.expires_at_ms.is_some()) {
+        tx.update_vm(id, |_, vm| {
+            if let (Some(due_ms), Some(lifetime_ms)) = (vm.expires_at_ms, vm.spec.expires_ms)
+                && step.was_held_at(due_ms.saturating_sub(lifetime_ms))
+            {
+                vm.expires_at_ms = Some(due_ms.saturating_add(step.by_ms));
+                return VmTransition::Observed;
+            }
+            VmTransition::Unchanged
+        });
     }
 }

@@ -86,7 +86,7 @@ impl Vm {
         }
         match full.find(|one| !is_full_in(&old, &one.path)) {
             Some(filled) => VmTransition::Changed(EventKind::file_system_full(&filled.describe())),
-            None => VmTransition::Unchanged,
+            None => VmTransition::Observed,
         }
     }
 }

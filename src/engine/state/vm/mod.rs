@@ -37,8 +37,10 @@ pub mod constraints;
 pub(super) mod create;
 mod delete;
 pub mod device;
+mod edit;
 pub(super) mod expiry;
 pub mod file_systems;
+pub(super) mod follow_up;
 mod health;
 pub mod health_check;
 mod identity;
@@ -194,17 +196,36 @@ pub struct Vm {
 /// A waiting VM's place in the scheduling order: highest priority first, then lowest ID.
 pub(super) type WaitKey = (u8, VmId);
 
-/// The effect of a verb or report on a VM.
+/// The outcome of an edit of a VM, which decides how the edited copy is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum VmTransition {
+    /// Discard the copy.
     Unchanged,
-    /// The VM changed; store it and emit this event.
+    /// Store it as a new version, and emit this event.
     Changed(EventKind),
-    /// Place the VM and start its next generation.
+    /// Store an observation, such as progress. It has no event, and does not make a user's `version=` stale.
+    Observed,
+    /// Like `Observed`, and the modification times of its files stay too.
+    Bookkeeping,
+    /// Place the VM and start its next generation. It waits if no node can take it.
     Start,
+    /// Like `Start`, but refuse the request if no node can take it.
+    StartOrRefuse,
     /// Replace the current generation with a new one on the same node.
     Restart,
     Remove,
+}
+
+impl VmTransition {
+    /// The transition as the answer to a request, whose sender should learn at once that there is no capacity.
+    pub(super) fn without_waiting(self) -> VmTransition {
+        if self == VmTransition::Start { VmTransition::StartOrRefuse } else { self }
+    }
+}
+
+/// The ids of these VMs. A loop that edits VMs cannot borrow them from the state.
+pub(super) fn ids<'v>(vms: impl IntoIterator<Item = &'v Arc<Vm>>) -> Vec<VmId> {
+    vms.into_iter().map(|vm| vm.id).collect()
 }
 
 impl Vm {

@@ -6,8 +6,8 @@
 //! ```
 
 use super::change::check_quota;
-use super::lifecycle::{OnNoCapacity, apply_vm_change, start_vm_on};
 use super::{CloudInitStatus, ERROR_BYTES_MAX, VmTransition};
+use crate::VmId;
 use crate::event::truncate_message;
 use crate::machine::transaction::Transaction;
 use crate::network::Protocol;
@@ -134,14 +134,13 @@ impl Vm {
 }
 
 /// The report `KeptAwake`. It has no event and leaves the version alone, because no user has changed anything.
-pub(super) fn record_use(tx: &mut Transaction<'_>, mut vm: Vm, by: &str) -> Reply {
+pub(super) fn record_use(vm: &mut Vm, by: &str) -> VmTransition {
     let by = Some(truncate_message(by, ERROR_BYTES_MAX));
     if vm.run.kept_awake_by == by {
-        return Reply::Unchanged;
+        return VmTransition::Unchanged;
     }
     vm.run.kept_awake_by = by;
-    tx.state.vms.annotate(tx.cx, vm);
-    Reply::Done
+    VmTransition::Observed
 }
 
 /// The report `Idle`.
@@ -162,22 +161,20 @@ pub(super) fn fall_asleep(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
 }
 
 /// The report `Wake`.
-pub(crate) fn wake(tx: &mut Transaction<'_>, mut vm: Vm) -> Result<Reply, Refusal> {
-    if !vm.is_asleep() {
-        return Ok(Reply::Unchanged);
-    }
-    let mut waking = vm.clone();
-    match plan_wake(tx.state, &mut waking) {
-        Ok(None) => apply_vm_change(tx, waking, VmTransition::Start, OnNoCapacity::Refuse),
-        Ok(Some(placed)) => {
-            start_vm_on(tx, waking, &placed, false);
-            Ok(Reply::Done)
+pub(crate) fn wake(tx: &mut Transaction<'_>, id: VmId) -> Result<Reply, Refusal> {
+    tx.edit_vm(id, |tx, vm| {
+        if !vm.is_asleep() {
+            return Ok(VmTransition::Unchanged);
         }
-        Err(refusal) => {
-            let change = vm.record_trouble(&refusal.message);
-            apply_vm_change(tx, vm, change, OnNoCapacity::Refuse)
-        }
-    }
+        let mut waking = vm.clone();
+        let transition = match plan_wake(tx.state, &mut waking) {
+            Ok(None) => VmTransition::StartOrRefuse,
+            Ok(Some(here)) => VmTransition::Changed(waking.start_generation(here.node, &here.reason, false, tx.cx.seq)),
+            Err(refusal) => return Ok(vm.record_trouble(&refusal.message)),
+        };
+        *vm = waking;
+        Ok(transition)
+    })
 }
 
 /// None stands for an ordinary start. Unlike that, a wake stays on its node wherever a running VM would have stayed,

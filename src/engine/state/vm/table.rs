@@ -8,7 +8,7 @@ use crate::machine::context::Context;
 use crate::support::index::{Counts, Sums, differences, update_index};
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::volume::snapshot::Template;
-use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Subject, Vm, VmId};
+use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Vm, VmId};
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
@@ -144,6 +144,11 @@ impl Vms {
     /// All VMs, in id order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Vm>> + DoubleEndedIterator {
         self.all.values()
+    }
+
+    /// The ids of the VMs that meet the condition, in order. This scans every VM.
+    pub(crate) fn ids_where(&self, condition: impl Fn(&Vm) -> bool) -> Vec<VmId> {
+        self.iter().filter(|vm| condition(vm)).map(|vm| vm.id).collect()
     }
 
     /// The VMs with an id greater than `after`, in id order.
@@ -297,9 +302,9 @@ impl Vms {
         }
     }
 
-    pub(crate) fn existing(&self, id: VmId) -> Result<Vm, Refusal> {
+    pub(crate) fn existing(&self, id: VmId) -> Result<Arc<Vm>, Refusal> {
         match self.all.get(&id) {
-            Some(vm) => Ok(Vm::clone(vm)),
+            Some(vm) => Ok(vm.clone()),
             None if self.ever_existed(id) => {
                 Err(Refusal::not_found(format!("vm {id} was not found: it has been deleted")))
             }
@@ -357,37 +362,18 @@ impl Vms {
 }
 
 impl Vms {
-    /// Stores a new or changed VM under a new version and emits the event. Returns its old and new values.
-    pub(super) fn store(&mut self, cx: &mut Context, mut vm: Vm, event: EventKind) -> (Option<Arc<Vm>>, Arc<Vm>) {
-        vm.record_change(cx.seq, cx.now, &event);
-        self.last_id = self.last_id.max(vm.id.0);
-        let new = Arc::new(vm);
+    /// Stores a new or changed VM, and returns its old value. Only `edit` may call this.
+    pub(super) fn put(&mut self, cx: &mut Context, new: Arc<Vm>) -> Option<Arc<Vm>> {
+        self.last_id = self.last_id.max(new.id.0);
         let old = self.all.insert(new.id, new.clone());
         self.index(cx, new.id, old.as_deref(), Some(&new));
-        // A deletion frees the name at once.
-        let name = new.name.clone().or_else(|| old.as_ref()?.name.clone());
-        cx.owned_event(Subject::Vm(new.id), event, Some(new.owner.clone()), name);
-        (old, new)
+        old
     }
 
-    /// Stores an observation, such as progress. It has no event, and does not make a user's `version=` stale.
-    pub(crate) fn annotate(&mut self, cx: &mut Context, vm: Vm) {
-        self.replace(cx, Vm { changed: cx.now, changed_seq: cx.seq, ..vm });
-        cx.touch(ObjectKind::Vm);
-    }
-
-    /// Replaces a VM without a new version or an event.
-    pub(crate) fn replace(&mut self, cx: &mut Context, vm: Vm) {
-        let new = Arc::new(vm);
-        let old = self.all.insert(new.id, new.clone());
-        self.index(cx, new.id, old.as_deref(), Some(&new));
-    }
-
-    pub(super) fn remove(&mut self, cx: &mut Context, id: VmId) -> Option<Arc<Vm>> {
+    /// Removes a VM. Only `edit` may call this.
+    pub(super) fn take(&mut self, cx: &mut Context, id: VmId) -> Option<Arc<Vm>> {
         let old = self.all.remove(&id);
         self.index(cx, id, old.as_deref(), None);
-        let (owner, name) = old.as_ref().map(|vm| (vm.owner.clone(), vm.name.clone())).unzip();
-        cx.owned_event(Subject::Vm(id), EventKind::Removed, owner, name.flatten());
         old
     }
 

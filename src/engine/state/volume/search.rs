@@ -6,10 +6,10 @@
 use super::named::Layer;
 use super::snapshot::FoundSnapshot;
 use super::{Contents, DiskId};
+use crate::VmId;
 use crate::machine::transaction::{Moment, Transaction};
 use crate::scheduler::capacity::capacity_freed;
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::store_vm;
 use crate::{ActualState, EventKind, Node, NodeId, Reply, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -134,41 +134,51 @@ impl Contents {
 /// Applies the submitting node's answer.
 pub(crate) fn answered(
     tx: &mut Transaction<'_>,
-    mut vm: Vm,
+    id: VmId,
     round: u64,
     found: Option<&FoundVolume>,
 ) -> Result<Reply, Refusal> {
-    if !vm.volume.contents.record_answer(tx.cx.node, round, found)? {
-        return Ok(Reply::Unchanged);
+    let reply = tx.edit_vm(id, |tx, vm| {
+        let is_new = vm.volume.contents.record_answer(tx.cx.node, round, found)?;
+        Ok(if is_new { VmTransition::Observed } else { VmTransition::Unchanged })
+    })?;
+    if reply != Reply::Unchanged {
+        conclude(tx, id);
     }
-    tx.state.vms.annotate(tx.cx, vm.clone());
-    conclude(tx, vm);
-    Ok(Reply::Done)
+    Ok(reply)
 }
 
 /// Follows a node that has come up or gone down: its answers no longer count.
 pub(crate) fn node_changed(tx: &mut Transaction<'_>, node: NodeId) {
     super::named::report::node_changed(tx, node);
-    for mut vm in tx.state.vms.with_missing_volume().cloned().collect::<Vec<Vm>>() {
-        vm.volume.contents.forget_answer(node);
-        tx.state.vms.replace(tx.cx, vm.clone());
-        conclude(tx, vm);
+    for id in Vec::from_iter(tx.state.vms.with_missing_volume().map(|vm| vm.id)) {
+        tx.update_vm(id, |_, vm| {
+            vm.volume.contents.forget_answer(node);
+            VmTransition::Bookkeeping
+        });
+        conclude(tx, id);
     }
 }
 
 /// Once all live nodes have answered, adopts the newest copy, or ends the wait of a start.
-fn conclude(tx: &mut Transaction<'_>, mut vm: Vm) {
-    let Some(search) = vm.volume.search().cloned() else { return };
+fn conclude(tx: &mut Transaction<'_>, id: VmId) {
+    if tx.edit_vm(id, |tx, vm| Ok(conclusion(tx, vm))) == Ok(Reply::Done) {
+        capacity_freed(tx);
+    }
+}
+
+fn conclusion(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
+    let Some(search) = vm.volume.search().cloned() else { return VmTransition::Unchanged };
     if !vm.operations.is_empty() || search.is_open(tx.state) {
-        return;
+        return VmTransition::Unchanged;
     }
     let event = match search.newest(tx.state) {
         Some((node, found)) if search.is_current(found) => {
-            adopt(&mut vm, node.id, found, tx.moment());
+            adopt(vm, node.id, found, tx.moment());
             EventKind::DiskFound(node.name.as_str().into())
         }
-        _ if vm.actual != ActualState::Waiting => return,
-        None if search.may_be_blank => make_blank(&mut vm),
+        _ if vm.actual != ActualState::Waiting => return VmTransition::Unchanged,
+        None if search.may_be_blank => make_blank(vm),
         None => vm.refuse_start(&format!("its disk is missing: {}; {}", not_found(tx.state), vm.missing_disk_remedy())),
         Some((node, _)) => vm.refuse_start(&format!(
             "its disk is missing: node '{}' has only an older copy; remove vms/{}/disk.of there to accept it, or {}",
@@ -177,8 +187,7 @@ fn conclude(tx: &mut Transaction<'_>, mut vm: Vm) {
             vm.missing_disk_remedy()
         )),
     };
-    store_vm(tx, vm, event);
-    capacity_freed(tx);
+    VmTransition::Changed(event)
 }
 
 fn not_found(state: &State) -> String {

@@ -1,15 +1,16 @@
 //! Starts, decides and cancels live migrations.
 
+use crate::VmId;
 use crate::machine::transaction::Transaction;
 use crate::operation::admit;
 use crate::operation::admit::{check_cancellable, check_present};
 use crate::scheduler::vm_placement::{place_migration, place_stopped};
 use crate::vm::VmTransition;
-use crate::vm::lifecycle::store_vm;
+use crate::vm::ids;
 use crate::volume::named::attach::migrated;
 use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
-    OperationKind, Reply, State, Vm, Work,
+    OperationKind, State, Vm, Work,
 };
 use blixard_text::{Refusal, name, size};
 use blixard_util::mutants::{Mutant, injected};
@@ -123,10 +124,10 @@ pub(crate) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal
 /// Applies a report. One about a migration that is already decided has no effect.
 pub(crate) fn reported(
     tx: &mut Transaction<'_>,
-    mut vm: Vm,
+    vm: &mut Vm,
     id: u64,
     report: &MigrationReport,
-) -> Result<Reply, Refusal> {
+) -> Result<VmTransition, Refusal> {
     let from = tx.cx.node;
     let unchecked = || {
         let is_late = matches!(report, MigrationReport::Received { .. }) && vm.actual == ActualState::Running;
@@ -134,7 +135,7 @@ pub(crate) fn reported(
         (injected(Mutant::SwitchoverUnchecked) && is_late).then_some(migration)
     };
     let Some(migration) = vm.operations.migration().filter(|migration| migration.id == id).or_else(unchecked) else {
-        return Ok(Reply::Unchanged);
+        return Ok(VmTransition::Unchanged);
     };
     let (is_source, is_target) = (vm.node == Some(from), migration.target == from);
     match report {
@@ -145,37 +146,36 @@ pub(crate) fn reported(
             if tx.rules().tracks_operations() {
                 tx.cx.touch(ObjectKind::Operation);
             }
-            tx.state.vms.annotate(tx.cx, vm);
+            Ok(VmTransition::Observed)
         }
         MigrationReport::Received { pid } if is_target => {
             if let Some(source) = vm.node.filter(|_| tx.rules().remembers_former_nodes() && !vm.spec.publish.is_empty())
             {
                 vm.run.record_move(source, from);
             }
-            migrated(tx, &vm, from, id);
+            migrated(tx, vm, from, id);
             let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
-            store_vm(tx, vm, event);
+            Ok(VmTransition::Changed(event))
         }
         MigrationReport::Failed { reason } if is_source || is_target => {
-            if is_being_drained(tx.state, &vm) && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX {
+            if is_being_drained(tx.state, vm) && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX {
                 vm.retries.failed_targets.push(migration.target);
             }
-            fail(tx, vm, reason);
+            Ok(VmTransition::Changed(super::fail(vm, reason)))
         }
         MigrationReport::Progress(_) | MigrationReport::Received { .. } | MigrationReport::Failed { .. } => {
             let id = vm.id;
-            return Err(Refusal::denied(format!("no permission: node {from} cannot report this about vm {id}")));
+            Err(Refusal::denied(format!("no permission: node {from} cannot report this about vm {id}")))
         }
     }
-    Ok(Reply::Done)
 }
 
 /// Fails the migrations to and from a node. `cause` follows its name, as in "was lost".
 pub(crate) fn fail_migrations_of(tx: &mut Transaction<'_>, id: NodeId, cause: &str) {
-    let vms: Vec<Arc<Vm>> = tx.state.vms.migrating_from(id).chain(tx.state.vms.migrating_to(id)).cloned().collect();
+    let vms = ids(tx.state.vms.migrating_from(id).chain(tx.state.vms.migrating_to(id)));
     let reason = tx.state.nodes.get(id).map(|node| format!("node '{}' {cause}", node.name)).unwrap_or_default();
     for vm in vms {
-        fail(tx, Vm::clone(&vm), &reason);
+        fail(tx, vm, &reason);
     }
 }
 
@@ -183,20 +183,20 @@ pub(crate) fn fail_migrations_of(tx: &mut Transaction<'_>, id: NodeId, cause: &s
 pub(crate) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
     let is_limited = |vm: &&Arc<Vm>| vm.operations.migration().is_some_and(|migration| migration.bandwidth.is_some());
     let obstacles = tx.state.vms.migrating_from(id).filter(is_limited).chain(tx.state.vms.migrating_to(id));
-    for vm in obstacles.cloned().collect::<Vec<_>>() {
-        fail(tx, Vm::clone(&vm), "one of its nodes is being drained");
+    for vm in ids(obstacles) {
+        fail(tx, vm, "one of its nodes is being drained");
     }
     let tried = tx.state.vms.on_node(id).filter(|vm| !vm.retries.failed_targets.is_empty());
-    for vm in tried.cloned().collect::<Vec<_>>() {
-        let mut vm = Vm::clone(&vm);
-        vm.retries.failed_targets.clear();
-        tx.state.vms.annotate(tx.cx, vm);
+    for vm in ids(tried) {
+        tx.update_vm(vm, |_, vm| {
+            vm.retries.failed_targets.clear();
+            VmTransition::Observed
+        });
     }
 }
 
-fn fail(tx: &mut Transaction<'_>, mut vm: Vm, reason: &str) {
-    let event = super::fail(&mut vm, reason);
-    store_vm(tx, vm, event);
+fn fail(tx: &mut Transaction<'_>, id: VmId, reason: &str) {
+    tx.update_vm(id, |_, vm| VmTransition::Changed(super::fail(vm, reason)));
 }
 
 fn is_being_drained(state: &State, vm: &Vm) -> bool {

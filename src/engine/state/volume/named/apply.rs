@@ -6,7 +6,7 @@ use super::settle::{remove_volume, store_volume};
 use crate::attr_table::syntax::Syntax;
 use crate::machine::transaction::Transaction;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS};
 use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, VolumeId};
 use blixard_text::attrs::quote;
@@ -109,9 +109,13 @@ pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeC
     volume.nodes().try_for_each(|node| check_fits(tx.state, node, &volume, growth))?;
     let needed = if volume.owner == old.owner { volume.usage().minus(old.usage()) } else { volume.usage() };
     tx.state.check_user_quota(&volume.owner, needed)?;
-    if let Some(mut vm) = volume.vm.and_then(|id| tx.state.vms.existing(id).ok()).filter(|vm| vm.is_active()) {
-        vm.request_device_settings(tx.cx.seq)?;
-        store_vm(tx, vm, EventKind::Set);
+    if let Some(vm) = volume.vm.and_then(|id| tx.state.vms.get(id))
+        && vm.is_active()
+    {
+        tx.edit_vm(vm.id, |tx, vm| {
+            vm.request_device_settings(tx.cx.seq)?;
+            Ok(VmTransition::Changed(EventKind::Set))
+        })?;
     }
     store_volume(tx, volume, Some(EventKind::Set));
     Ok(Reply::Done)

@@ -89,7 +89,7 @@ pub(crate) fn create_volume(
 fn follow_origin(state: &State, new: &mut NamedVolume, origin: &VolumeOrigin, is_chosen: bool) -> Result<(), Refusal> {
     let source = match *origin {
         VolumeOrigin::Snapshot { volume: Some(id), .. } => state.volumes.existing(id)?.shared_storage,
-        VolumeOrigin::Snapshot { vm, .. } => state.vms.existing(vm)?.volume.shared_storage,
+        VolumeOrigin::Snapshot { vm, .. } => state.vms.existing(vm)?.volume.shared_storage.clone(),
         VolumeOrigin::Empty | VolumeOrigin::Image(_) | VolumeOrigin::Former(_) => return Ok(()),
     };
     if source == new.shared_storage || !is_ceph(source.as_deref()) && !is_ceph(new.shared_storage.as_deref()) {

@@ -5,6 +5,7 @@ use super::placement::roomiest;
 use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, VolumeChanges, VolumeOrigin, VolumeState, apply, create};
 use crate::machine::transaction::Transaction;
+use crate::vm::VmTransition;
 use crate::vm::device::Plugged;
 use crate::{AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VolumeId};
 use blixard_text::Refusal;
@@ -101,12 +102,14 @@ pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &Vo
     let node = vm.as_ref().and_then(|vm| vm.node).or_else(|| roomiest(tx.state, &volume, |_| true));
     let node = node.ok_or_else(|| Refusal::no_space("no capacity: no node takes new work; see nodes/list"))?;
     remove_volume(tx, &old);
-    if let Some(mut vm) = vm {
-        vm.check_not_in(OperationKind::Restore)?;
-        check_volume_failover(&vm.spec, &volume)?;
-        replug(&mut vm, old.id, volume.id);
-        vm.check_fits_memory(tx.rules())?;
-        tx.state.vms.annotate(tx.cx, vm);
+    if let Some(vm) = vm {
+        tx.edit_vm(vm.id, |tx, vm| {
+            vm.check_not_in(OperationKind::Restore)?;
+            check_volume_failover(&vm.spec, &volume)?;
+            replug(vm, old.id, volume.id);
+            vm.check_fits_memory(tx.rules())?;
+            Ok(VmTransition::Observed)
+        })?;
     }
     create::start(tx, volume, VolumeOrigin::Empty, node).map(|id| Reply::Created(id.0))
 }

@@ -6,8 +6,9 @@ use super::{Layer, NamedVolume, VolumeState, VolumeTask};
 use crate::backup::owners::record_new_owner;
 use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::vm::VmTransition;
 use crate::vm::device::PlugPhase;
-use crate::vm::lifecycle::{store_vm, track};
+use crate::vm::follow_up;
 use crate::{
     ActualState, Contents, DiskJob, DiskWriteStatus, EventKind, Node, NodeId, ObjectKind, OperationId, OperationKind,
     State, Subject, Vm, VmId,
@@ -92,26 +93,30 @@ pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
                 store_volume(tx, volume, event);
             }
         } else if let Some(id) = tx.cx.unsettled_vms.pop_first() {
-            let Ok(mut vm) = tx.state.vms.existing(id) else { continue };
-            let was_waiting = vm.operations.has(OperationKind::Devices);
-            let old_problem = device_problem(&vm);
-            track(tx, &mut vm);
-
-            if was_waiting && !vm.operations.has(OperationKind::Devices) {
-                store_vm(tx, vm, EventKind::OperationDone(OperationKind::Devices));
-            } else if let Some(problem) = device_problem(&vm)
-                && old_problem.as_ref() != Some(&problem)
-                && tx.rules().announces_device_problems()
-            {
-                // Commands that wait for the VM follow its events.
-                store_vm(tx, vm, EventKind::trouble(&problem));
-            } else {
-                tx.state.vms.annotate(tx.cx, vm);
-            }
+            tx.update_vm(id, follow_volumes);
         } else {
             return;
         }
     }
+}
+
+/// Updates a VM whose volumes have changed.
+fn follow_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> VmTransition {
+    let was_waiting = vm.operations.has(OperationKind::Devices);
+    let old_problem = device_problem(vm);
+    follow_up::before_store(tx, vm);
+
+    if was_waiting && !vm.operations.has(OperationKind::Devices) {
+        return VmTransition::Changed(EventKind::OperationDone(OperationKind::Devices));
+    }
+    if let Some(problem) = device_problem(vm)
+        && old_problem.as_ref() != Some(&problem)
+        && tx.rules().announces_device_problems()
+    {
+        // Commands that wait for the VM follow its events.
+        return VmTransition::Changed(EventKind::trouble(&problem));
+    }
+    VmTransition::Observed
 }
 
 fn device_problem(vm: &Vm) -> Option<Arc<str>> {

@@ -6,13 +6,12 @@ use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
 use crate::vm::create::{ImageNeed, admit_vm};
-use crate::vm::lifecycle::{OnNoCapacity, apply_vm_change, store_vm};
 use crate::vm::service::with_permitted_secrets;
 use crate::volume::location::check_storage;
 use crate::volume::named::create::clone_volumes;
 use crate::volume::named::settle::settle_volumes;
 use crate::{
-    AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, EventKind, NodeId, OperationKind, Permission, Reply,
+    AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, NodeId, OperationKind, Permission, Reply,
     SnapshotId, State, Vm, VmSpec, Work,
 };
 use blixard_text::Refusal;
@@ -31,29 +30,35 @@ pub(crate) fn clone_vm(
 }
 
 /// Like [`clone_vm`], with a temporary snapshot. The copy starts when that has been taken.
-pub(crate) fn clone_current(tx: &mut Transaction<'_>, mut source: Vm, name: Option<&str>) -> Result<Reply, Refusal> {
+pub(crate) fn clone_current(tx: &mut Transaction<'_>, source: &Vm, name: Option<&str>) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let is_unused =
         source.actual == ActualState::Defined && !source.volume.is_missing() && source.operations.is_empty();
     if (source.is_diskless() || is_unused) && !source.has_volumes() {
-        return create(tx, &source, name, None);
+        return create(tx, source, name, None);
     }
-    let (snapshot, change) = take_temporary(tx, &mut source, "clone")?;
-    apply_vm_change(tx, source.clone(), change, OnNoCapacity::Refuse)?;
+    let mut taken = None;
+    tx.edit_vm(source.id, |tx, source| {
+        let (snapshot, transition) = take_temporary(tx, source, "clone")?;
+        taken = Some((source.volume_node()?, snapshot));
+        Ok(transition)
+    })?;
     // This records the snapshot in the VM's volumes.
     settle_volumes(tx);
-    create(tx, &source, name, Some((source.volume_node()?, snapshot)))
+    let source = tx.state.vms.existing(source.id)?;
+    create(tx, &source, name, taken)
 }
 
 /// Removes the temporary snapshots whose clones have ended.
-pub(crate) fn remove_unused_snapshots(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
+pub(crate) fn remove_unused_snapshots(tx: &mut Transaction<'_>) {
     let removal = |vm: &Vm| {
         let unused = vm.unused_snapshots(tx.state).next()?;
-        Some((vm.clone(), DiskJobEvent::Removing.with(&unused.name)))
+        Some((vm.id, DiskJobEvent::Removing.with(&unused.name)))
     };
-    let removals = Vec::from_iter(tx.state.vms.with_temporary_snapshot().filter_map(removal));
-    // Storing a VM queues the removal.
-    removals.into_iter().try_for_each(|(vm, change)| apply_vm_change(tx, vm, change, OnNoCapacity::Wait).map(drop))
+    for (id, transition) in Vec::from_iter(tx.state.vms.with_temporary_snapshot().filter_map(removal)) {
+        // Storing a VM queues the removal.
+        tx.update_vm(id, |_, _| transition);
+    }
 }
 
 fn create(
@@ -64,9 +69,7 @@ fn create(
 ) -> Result<Reply, Refusal> {
     let spec = with_permitted_secrets(tx, tx.user(), spec_of_copy(&source.spec, Heir::Clone));
     let clone = draft(tx, source, name, &spec, from)?;
-    let reply = Reply::Created(clone.id.0);
-    store_vm(tx, clone, EventKind::Created);
-    Ok(reply)
+    Ok(Reply::Created(tx.add_vm(clone).0))
 }
 
 /// The MAC address, the UUID and the cloud-init instance derive from the new id.

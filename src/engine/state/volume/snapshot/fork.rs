@@ -7,9 +7,9 @@ use crate::family::inherit;
 use crate::machine::transaction::Transaction;
 use crate::network::named_hosts::drop_revoked_secrets;
 use crate::scheduler::vm_placement::{place, spare_memory};
-use crate::vm::lifecycle::store_vm;
+use crate::vm::VmTransition;
 use crate::{
-    AccessTarget, Allocation, DesiredState, EventKind, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
+    AccessTarget, Allocation, DesiredState, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
     SnapshotPhase, SpecChanges, Vm, VmId, VmSpec,
 };
 use blixard_text::Refusal;
@@ -56,23 +56,23 @@ pub(crate) fn fork(
         return Err(Refusal::invalid(format!("invalid fork: the memory of '{snapshot}' was saved with {difference}")));
     }
     tx.state.check_user_quota(&vm.owner, vm.running_usage())?;
-    store_vm(tx, vm.clone(), EventKind::Created);
+    let fork = tx.add_vm(vm);
 
-    let mut vm = tx.state.vms.existing(vm.id)?;
-    vm.desired = DesiredState::Running;
-    vm.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
-    let placed = place(tx.state, &vm, None)?;
-    let template = Template { node, source: (source.id, id), bytes: vm.spec.memory_bytes };
-    let is_shared = tx.state.vms.users_of(template) > 0 || spare_memory(tx.state, node, &vm) >= template.bytes;
-    let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
-    vm.run.template = is_shared.then_some(template.source);
-    vm.track_ssh_keys(&saved_keys);
-    if !vm.spec.serving.http.is_empty() {
-        tx.state.ingress.forks.insert(vm.id);
-    }
-    let reply = Reply::Created(vm.id.0);
-    store_vm(tx, vm, event);
-    Ok(reply)
+    tx.edit_vm(fork, |tx, vm| {
+        vm.desired = DesiredState::Running;
+        vm.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
+        let placed = place(tx.state, vm, None)?;
+        let template = Template { node, source: (source.id, id), bytes: vm.spec.memory_bytes };
+        let is_shared = tx.state.vms.users_of(template) > 0 || spare_memory(tx.state, node, vm) >= template.bytes;
+        let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
+        vm.run.template = is_shared.then_some(template.source);
+        vm.track_ssh_keys(&saved_keys);
+        if !vm.spec.serving.http.is_empty() {
+            tx.state.ingress.forks.insert(vm.id);
+        }
+        Ok(VmTransition::Changed(event))
+    })?;
+    Ok(Reply::Created(fork.0))
 }
 
 /// The source's current settings, on the hardware of the saved memory.
