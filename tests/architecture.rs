@@ -38,7 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// Libraries that are confined to a part of a crate, so that they can be replaced.
 const CONFINED_CRATES: &[(&str, &[&str])] = &[
-    ("croner", &["engine::state::job::cron"]),
+    ("croner", &["engine::state::schedule::cron"]),
     ("hiqlite", &["engine::storage::archive::sqlite"]),
     (
         "nix",
@@ -121,6 +121,12 @@ const NONDETERMINISTIC: &[&str] = &[
 /// The one import cycle that is allowed: the server hands itself to the files of its tables.
 const SERVER_CYCLE: &[&str] = &["fs::core::server", "fs::core::table", "fs::core::verbs"];
 
+/// The modules of the state that call each other: placing a VM involves all of them. This list may only shrink.
+const STATE_CORE: &[&str] =
+    &["call", "hostdev", "job", "node", "operation", "queue", "recovery", "scheduler", "vm", "volume"];
+/// A transaction collects the archive's records, and the archive's records are made in a transaction.
+const STATE_ARCHIVE_CYCLE: &[&str] = &["archive", "transaction"];
+
 /// The modules with unsafe code: fork(2), which no library can make safe, sigaction(2), and the ioctls that create a
 /// tap, freeze a file system and reseed the kernel. The global allocator is unsafe by its trait.
 const UNSAFE: &[&str] = &[
@@ -175,6 +181,43 @@ fn import_cycles_are_detected() {
     ];
     let files = files.map(|(module, text)| (module.to_owned(), text.to_owned())).into();
     assert_eq!(modules_in_cycles(&files), ["a::b", "a::c", "d"]);
+}
+
+/// The state's types are named through its root, so an edge is the use of another module's function, constant or
+/// private type.
+#[test]
+fn cycles_between_the_modules_of_the_state_do_not_grow() {
+    let mut edges = Graph::new();
+    for source in sources("src/engine/state") {
+        let module = source.module();
+        let Some(own) = state_module(&module) else { continue };
+        for path in imports(&module, &source.text) {
+            if let Some(target) = path.strip_prefix("crate::").and_then(state_module)
+                && target != own
+            {
+                edges.entry(own.to_owned()).or_default().insert(target.to_owned());
+            }
+        }
+    }
+    assert_eq!(cycles(&edges), [STATE_ARCHIVE_CYCLE, STATE_CORE], "move the shared item to a lower module");
+}
+
+/// The directory or file directly below the state's root that has this path.
+fn state_module(path: &str) -> Option<&str> {
+    path.strip_prefix("engine::state::")?.split("::").next()
+}
+
+/// The table's writers are private to `vm/`. Loading and restoring build a whole table, and change no VM in a log.
+#[test]
+fn edit_vm_is_the_only_writer_of_vms() {
+    let users_of = |calls: &[&str]| {
+        let mut sources = sources("src/engine/state/vm");
+        sources.retain(|source| calls.iter().any(|call| source.text.contains(call)));
+        Vec::from_iter(sources.iter().map(Source::module))
+    };
+    assert_eq!(users_of(&["vms.put(", "vms.take("]), ["engine::state::vm::edit"], "use Transaction::edit_vm");
+    let writes = [".all.insert(", ".all.remove(", ".all.get_mut(", ".all.entry(", ".all ="];
+    assert_eq!(users_of(&writes), ["engine::state::vm::restore", "engine::state::vm::table"]);
 }
 
 #[test]
@@ -300,21 +343,35 @@ fn broken_rule(module: &str, path: &str) -> Option<String> {
 /// unit, so imports between them are not edges.
 fn modules_in_cycles(files: &BTreeMap<String, String>) -> Vec<String> {
     let file_of = |path: &str| files.keys().filter(|file| is_within(path, file)).max_by_key(|file| file.len());
-    let edges: BTreeMap<&String, BTreeSet<&String>> = files
-        .iter()
-        .map(|(module, text)| {
-            let targets = imports(module, text).into_iter().filter_map(|path| file_of(path.strip_prefix("crate::")?));
-            (module, targets.filter(|target| !is_within(module, target) && !is_within(target, module)).collect())
-        })
-        .collect();
-    let reaches_itself = |start: &&String| {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![*start]);
+    let mut edges = Graph::new();
+    for (module, text) in files {
+        let targets = imports(module, text).into_iter().filter_map(|path| file_of(path.strip_prefix("crate::")?));
+        let others = targets.filter(|target| !is_within(module, target) && !is_within(target, module));
+        edges.insert(module.clone(), others.cloned().collect());
+    }
+    cycles(&edges).concat()
+}
+
+/// Each module, with those that it imports.
+type Graph = BTreeMap<String, BTreeSet<String>>;
+
+/// The groups of modules that all reach each other.
+fn cycles(edges: &Graph) -> Vec<Vec<String>> {
+    let reached_from = |start: &String| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![start.clone()]);
         while let Some(module) = pending.pop() {
-            pending.extend(edges[module].iter().filter(|target| seen.insert(**target)));
+            let targets = edges.get(&module).into_iter().flatten().cloned();
+            pending.extend(targets.filter(|target| seen.insert(target.clone())));
         }
-        seen.contains(start)
+        seen
     };
-    files.keys().filter(reaches_itself).cloned().collect()
+    let reached = BTreeMap::from_iter(edges.keys().map(|module| (module, reached_from(module))));
+    let mut groups = BTreeSet::new();
+    for (module, targets) in &reached {
+        let leads_back = |target: &&String| reached.get(*target).is_some_and(|next| next.contains(*module));
+        groups.insert(Vec::from_iter(targets.iter().filter(leads_back).cloned()));
+    }
+    groups.into_iter().filter(|group| !group.is_empty()).collect()
 }
 
 fn layer_of(module: &str) -> Option<(&'static str, &'static [&'static str])> {

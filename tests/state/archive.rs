@@ -2,9 +2,9 @@
 
 use crate::cluster::{Cluster, NODE, START_MS, image, new_vm, node_up, spec, user};
 use crate::jobs::{cluster, ended, job_spec, job_verb, started};
-use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::{RULES_HISTORY, RULES_MONITORING};
+use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     ArchiveRecord, Command, Event, ExitKind, HaPolicy, Job, JobId, JobSpec, JobVerb, Principal, SettingsChanges,
     SpecChanges, State, Vm, VmReport, VmSpec, VmVerb,

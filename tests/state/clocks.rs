@@ -5,7 +5,7 @@ use crate::jobs::{cluster, ended, job_spec};
 use crate::plans::{new_plan, plan};
 use blixard::engine::state::backup::Task;
 use blixard::engine::state::clocks::{ClockReport, WallClock};
-use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
+use blixard::engine::state::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{Command, ExitKind, JobId, JobSpec, Principal, VmSpec};
 
 const HOUR_MS: u64 = 3_600_000;

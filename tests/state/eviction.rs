@@ -3,8 +3,8 @@
 use crate::cluster::{Cluster, NODE, node_up, node_verb, user};
 use crate::jobs::{cluster, ended, job_spec, job_verb, started};
 use blixard::engine::log::RECORD_BYTES_MAX;
-use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
+use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     ArchiveRecord, Command, Conditions, DependencyCondition, ExitKind, InputMode, Job, JobId, JobReport, JobSpec,
     JobState, JobVerb, NodeId, NodeVerb, ObjectKind, Principal, QueueVerb, Reply, SettingsChanges, State,

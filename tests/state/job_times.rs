@@ -2,8 +2,8 @@
 
 use crate::cluster::{START_MS, user};
 use crate::jobs::{cluster, ended, job_spec, job_verb};
-use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
+use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{Command, ExitKind, JobId, JobSpec, JobVerb, Principal, State};
 
 const HOUR_MS: u64 = 3_600_000;

@@ -4,8 +4,8 @@ use super::cluster::{Cluster, NODE, image, node_up, node_verb, user};
 use super::table::{Cells, columns, job_sections, rows};
 use super::transitions::errno;
 use crate::reschedule::{join, submit_from};
-use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::queue::dispatch::QUEUES_MAX;
+use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     Command, Conditions, DependencyCondition, ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport,
     JobRequest, JobSpec, JobState, JobVerb, NodeChanges, NodeId, NodeVerb, OnLost, Principal, QueueChanges, QueueVerb,

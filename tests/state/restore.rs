@@ -4,8 +4,8 @@ use crate::cluster::{Cluster, spec, user};
 use crate::jobs::job_spec;
 use crate::model_check::check_against_model;
 use crate::steps::Step;
-use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
+use blixard::engine::state::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     ActualState, Command, DesiredState, Entry, EntryId, JobId, JobSpec, JobState, NodeRole, Principal, RaftId, Role,
     State, User, Vm, VmId,

@@ -1,7 +1,7 @@
 //! Schedules: cron expressions across daylight saving changes, intervals, and missed runs.
 
-use blixard::engine::state::job::cron::{CRON_BYTES_MAX, Cron};
-use blixard::engine::state::job::schedule::{
+use blixard::engine::state::schedule::cron::{CRON_BYTES_MAX, Cron};
+use blixard::engine::state::schedule::{
     AHEAD_MS_MAX, CATCH_UP_RUNS_MAX, DueRuns, JobSchedule, LATE_MS_MAX, MissedPolicy, OverlapPolicy,
 };
 use blixard::text::time::rfc3339;

@@ -7,9 +7,9 @@ use crate::steps::Step;
 use crate::transitions::failed;
 use blixard::engine::state::QuotaResource::{self, Cpus, Disk, Images, Memory, QueuedJobs, Vms};
 use blixard::engine::state::image::{ImportReport, ImportRequest};
-use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_STORED_INPUT;
+use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     ActualState, Command, DiskFormat, DiskImage, ExitKind, Firmware, JobId, JobSpec, JobState, JobVerb, Principal,
     QueueVerb, QuotaChanges, Reply, Role, SpecChanges, State, Usage, VmReport, VmSpec, VmVerb,

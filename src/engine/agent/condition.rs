@@ -116,7 +116,7 @@ pub fn growth_problem(vm: &Vm) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blixard_engine_state::vm::ERROR_BYTES_MAX;
+    use blixard_engine_state::ERROR_BYTES_MAX;
 
     #[test]
     fn every_condition_is_recognised_even_if_truncated() {

@@ -4,8 +4,8 @@
 
 use crate::hook::HookChanges;
 use crate::hook::apply::declare_hook;
-use crate::machine::transaction::Transaction;
 use crate::network::apply::replace_pool_settings;
+use crate::transaction::Transaction;
 use crate::vm::change::redefine;
 use crate::vm::create::create_vm;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, State, Subject, VmId, VmSpec};

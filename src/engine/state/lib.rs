@@ -41,7 +41,8 @@
 //! 2. `dispatch` checks each [`Command`] against the `rules`, its `idempotency` key and the user's permissions, and
 //!    calls its handler.
 //! 3. A handler that touches one entity takes that sub-state and a `context`, which has the time and collects the
-//!    [`Event`]s. One that spans entities is a function over a `transaction`, which has the whole state.
+//!    [`Event`]s. One that spans entities is a function over a `transaction`, which has the whole state. It changes
+//!    a VM only through `edit_vm`.
 //! 4. The scheduler processes the consequences, in bounded batches.
 //!
 //! # Compatibility (`format`)
@@ -61,12 +62,14 @@ mod declaration;
 pub mod event;
 mod family;
 mod format;
+mod frozen_messages;
 mod health;
 pub mod hook;
 pub mod hostdev;
 pub mod image;
 pub mod ingress;
 pub mod job;
+pub mod labels;
 mod machine;
 pub mod network;
 pub mod node;
@@ -76,12 +79,15 @@ pub mod recovery;
 pub mod restore;
 pub mod route;
 pub mod rules;
+pub mod schedule;
 mod scheduler;
 pub mod secret;
 mod settings;
+mod sharing;
 pub mod storage;
 mod support;
 pub mod tofu;
+mod transaction;
 pub mod user;
 pub mod vm;
 pub mod volume;
@@ -101,12 +107,12 @@ pub use hook::HookVerb;
 pub use hook::table::Hooks;
 pub use hostdev::Hostdevs;
 pub use image::table::Images;
-pub use image::{CONTAINER_KERNEL, DiskFormat, DiskImage, Firmware, Image};
+pub use image::{CONTAINER_KERNEL, ContainerInfo, DiskFormat, DiskImage, Firmware, Image};
 pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, Adapters, BrokenAdapter};
 pub use job::arrays::ArrayCounts;
 pub use job::eviction::{EvictedJob, JobSummary};
 pub use job::input::{JobInput, TAIL_BYTES_MAX};
-pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
+pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSecret, JobSpec, OnLost};
 pub use job::table::Jobs;
 pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
 pub use machine::entry::{Entry, EntryId, Outcome, Principal, Reply};
@@ -137,6 +143,7 @@ pub use secret::table::Secrets;
 pub use settings::{ClusterSettings, SettingsChanges};
 pub use storage::{StorageVerb, Storages};
 pub use support::index::Change;
+pub use support::message::ERROR_BYTES_MAX;
 pub use tofu::table::Workspaces;
 pub use tofu::{TofuVerb, Workspace};
 pub use user::access::{AccessTarget, UserAccess};
@@ -165,10 +172,12 @@ use std::sync::Arc;
 
 use blixard_ipam::Ipam;
 use blixard_util::clock::HybridTime;
+use format::stored::StoredState;
 use imbl::OrdMap;
 use machine::idempotency::IdempotencyKeys;
 use rules::Rules;
 use serde::{Deserialize, Serialize};
+use vm::VmTransition;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
@@ -243,7 +252,7 @@ pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
 
 /// The whole replicated state. Cloning is cheap. Outside this module the sub-states offer only queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "format::stored::StoredState", into = "format::stored::StoredState")]
+#[serde(from = "StoredState", into = "StoredState")]
 pub struct State {
     pub vms: Vms,
     pub volumes: NamedVolumes,

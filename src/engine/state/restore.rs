@@ -5,8 +5,8 @@
 //! and generations seen in the old cluster never mean something else in the new one.
 
 use super::{DirectoryTimes, ENTRY_FORMAT, LastChange, ObjectKind, Scheduler, State};
-use crate::machine::transaction::Moment;
 use crate::rules::Rules;
+use crate::transaction::Moment;
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 

@@ -3,7 +3,7 @@
 
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
-use blixard_engine_state::job::schedule::JobSchedule;
+use blixard_engine_state::schedule::JobSchedule;
 use blixard_engine_state::{Command, Guest, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
 use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal, attrs::shown, time, yes_no};

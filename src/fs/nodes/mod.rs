@@ -22,9 +22,10 @@ use super::{forward, usage};
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine::storage::archive::Archive;
-use blixard_engine_state::vm::constraints::parse_labels;
-use blixard_engine_state::{Command, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Permission};
-use blixard_engine_state::{HealthState, NodeRole};
+use blixard_engine_state::labels::parse_labels;
+use blixard_engine_state::{
+    Command, HealthState, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, ObjectKind, Permission,
+};
 use blixard_fs_tree::{Handle, OpenMode};
 use blixard_text::{Code, Refusal, columns::Table, kv::KeyValues, log_filter, percent, time::rfc3339};
 use std::sync::Arc;

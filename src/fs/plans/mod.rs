@@ -17,7 +17,7 @@ use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
 use blixard_engine_state::attr_table::Names;
 use blixard_engine_state::backup::{PlanChanges, PlanSpec, Task};
-use blixard_engine_state::job::schedule::parse_every;
+use blixard_engine_state::schedule::parse_every;
 use blixard_engine_state::{Command, ObjectKind, Permission, PlanId, PlanVerb, State};
 use blixard_fs_tree::OpenMode;
 use blixard_text::time::canonical_zone;

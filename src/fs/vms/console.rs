@@ -1,7 +1,6 @@
 //! `vms/ID/console`: the serial console, full duplex through one open.
 
-use super::following;
-use super::session_log;
+use super::{following, session_log};
 use crate::core::exclusive::Checkout;
 use crate::core::handles::{OpenContext, slice};
 use crate::core::table::RequestContext;
@@ -9,7 +8,7 @@ use crate::forward;
 use blixard_engine::local::Awake;
 use blixard_engine_hypervisor::Console;
 use blixard_engine_state::VmId;
-use blixard_engine_state::vm::session::Session;
+use blixard_engine_state::archive::session::Session;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
 use bytes::{Bytes, BytesMut};

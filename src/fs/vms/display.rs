@@ -2,15 +2,14 @@
 //!
 //! A VNC session has state in the VM's process, so it ends with a migration, and the viewer connects again.
 
-use super::render;
-use super::session_log;
+use super::{render, session_log};
 use crate::core::handles::OpenContext;
 use crate::core::streams::{StreamChunk, StreamHandle, StreamPosition};
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine_hypervisor::{HypervisorError, Screen};
 use blixard_engine_state::VmId;
-use blixard_engine_state::vm::session::Session;
+use blixard_engine_state::archive::session::Session;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;

@@ -1,7 +1,7 @@
 //! What `ha=restore` costs, and why it could not act for a VM.
 
 use blixard_engine_state::backup::Task;
-use blixard_engine_state::job::schedule::{Recurrence, parse_every};
+use blixard_engine_state::schedule::{Recurrence, parse_every};
 use blixard_engine_state::{HaPolicy, ObjectKind, Plan, State, Vm};
 use blixard_text::duration;
 

@@ -2,7 +2,7 @@
 
 use crate::core::handles::OpenContext;
 use crate::core::server::Extension;
-use blixard_engine_state::vm::session::Session;
+use blixard_engine_state::archive::session::Session;
 use blixard_engine_state::{Command, VmId};
 use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;

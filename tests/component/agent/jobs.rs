@@ -2,7 +2,7 @@
 
 use super::fixture::{Fixture, advance, root};
 use blixard::engine::adapters::OutputStream;
-use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
+use blixard::engine::state::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
     Command, Conditions, Event, EventKind, InputMode, Job, JobId, JobReport, JobSpec, JobState, JobVerb, NodeId,
     OnLost, Principal, Reply, SettingsChanges, Subject,

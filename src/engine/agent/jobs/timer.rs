@@ -4,7 +4,7 @@
 //! submitted in the same entry.
 
 use blixard_engine::Engine;
-use blixard_engine_state::job::schedule::DueRuns;
+use blixard_engine_state::schedule::DueRuns;
 use blixard_engine_state::{Command, JobId, NodeId, NodeRole, Principal, State};
 use blixard_util::mutants::{Mutant, injected};
 use std::time::Duration;

@@ -3,13 +3,11 @@
 //! Every change passes through one function per kind of object, which calls these with the old and the new value. No
 //! transition has to remember the archive, however it ends an attempt or a run.
 
-use super::SessionRow;
-use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, VmRunEnd, VmRunRow};
-use crate::VmId;
-use crate::machine::context::Context;
-use crate::machine::transaction::Transaction;
-use crate::vm::session::Session;
-use crate::{ActualState, Job, NodeId, Nodes, Reply, State, Vm};
+use super::{ArchiveRecord, AttemptRow, JobRow, RunOutcome, SessionRow, VmRunEnd, VmRunRow};
+use crate::archive::session::Session;
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
+use crate::{ActualState, Job, NodeId, Nodes, Reply, State, Vm, VmId};
 use std::sync::Arc;
 
 impl Nodes {

@@ -6,6 +6,7 @@
 
 pub(super) mod emit;
 mod rows;
+pub mod session;
 
 pub use rows::{AttemptRow, EventRow, JobRow, RunOutcome, SessionRow, VmRunEnd, VmRunRow};
 

@@ -1,6 +1,6 @@
 //! The contents of the archive's public rows.
 
-use crate::vm::session::Session;
+use crate::archive::session::Session;
 use crate::{Event, Job, Vm};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;

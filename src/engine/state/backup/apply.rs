@@ -1,13 +1,11 @@
 //! The verbs of backup plans, and the reports about their runs.
 
 use super::{BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, RecoveryPoint, Run, Task, TaskState};
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::job::cron;
-use crate::machine::transaction::Transaction;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
-use crate::vm::ERROR_BYTES_MAX;
-use crate::vm::VmTransition;
-use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId};
+use crate::schedule::cron;
+use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
+use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId, VmTransition};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;

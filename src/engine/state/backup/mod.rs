@@ -16,7 +16,7 @@ pub use exposure::{Exposure, RecoveryPoint};
 pub use spec::{PlanChanges, PlanSpec};
 
 use crate::attr_table::Heir;
-use crate::job::schedule::{Recurrence, next_in_interval, parse_every};
+use crate::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
 use crate::{ActualState, NamedVolume, PlanId, State, Vm, VmSpec};
 use blixard_text::{Refusal, attrs::shown};

@@ -1,7 +1,7 @@
 //! Who owns the disks in backups. A backup has only the owner of its time, and the disk may since have been given away
 //! and deleted.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{NamedVolume, State, Vm};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};

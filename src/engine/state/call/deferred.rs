@@ -1,7 +1,7 @@
 //! Verbs that wait for their VM: until it has woken, or for a deletion until it has stopped.
 
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
+use crate::transaction::Transaction;
 use crate::vm::device::DeviceVerb;
 use crate::{ActualState, CallId, DesiredState, OperationKind, State, Vm, VmId, VmVerb};
 use blixard_text::Refusal;

@@ -16,8 +16,7 @@ mod wake;
 pub use table::Calls;
 
 use crate::backup::Task;
-use crate::event::truncate_message;
-use crate::vm::ERROR_BYTES_MAX;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::vm::device::Plug;
 use crate::{NodeId, OperationId, PlanId, SnapshotId, VmId, VolumeId};
 use blixard_text::Refusal;

@@ -3,11 +3,10 @@
 use super::deferred::{Deferred, defer, not_flushed, queue, set_queue};
 use super::settle::{advance, settle_calls};
 use super::{Call, Goal, Note, VmGoal, forgotten, goals, wake};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::sleep;
 use crate::volume::named::settle::settle_volumes;
-use crate::{CallId, Command, Conditions, EventKind, Principal, Reply, Vm, VmId, VmVerb};
+use crate::{CallId, Command, Conditions, EventKind, Principal, Reply, Vm, VmId, VmTransition, VmVerb};
 use blixard_text::Refusal;
 
 /// Checks a command's permissions, and calls its handler.

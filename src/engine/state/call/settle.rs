@@ -2,9 +2,8 @@
 
 use super::judge::{Judge, Progress};
 use super::{Call, Goal, VmGoal, Watched};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
-use crate::{ActualState, CallId, Command, EventKind, VmSpec};
+use crate::transaction::Transaction;
+use crate::{ActualState, CallId, Command, EventKind, VmSpec, VmTransition};
 use blixard_text::Code;
 use std::collections::VecDeque;
 

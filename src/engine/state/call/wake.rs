@@ -1,9 +1,8 @@
 //! Decides whether the verb of a call has to wait until its VM is awake.
 
 use super::deferred::{pending_deletion, queue, set_queue};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
-use crate::{Reply, Vm, VmVerb};
+use crate::transaction::Transaction;
+use crate::{Reply, Vm, VmTransition, VmVerb};
 use blixard_text::{Code, Refusal};
 
 /// `attempt` runs the verb. A refusal that the sleep has not caused is returned, so that no mistake wakes the VM.

@@ -4,9 +4,7 @@
 //! that were set meanwhile move with it. After a large step back, the cluster's time is ahead and runs at half speed,
 //! and schedules follow the [`WallClock`].
 
-pub(crate) mod apply;
-
-use crate::{NodeId, State};
+use crate::{NodeId, Nodes, State};
 use blixard_util::clock::{FORWARD_STEP_MAX_MS, HybridTime};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -70,6 +68,20 @@ pub struct Clocks {
 }
 
 impl Clocks {
+    pub(crate) fn record(&mut self, nodes: &Nodes, node: NodeId, report: ClockReport) {
+        if report == ClockReport::default() {
+            self.reports.remove(&node);
+        } else {
+            self.reports.insert(node, report);
+        }
+        self.wall = nodes.median_of_voters(|voter| Some(self.report_of(voter).wall));
+    }
+
+    /// The step of the cluster's time that deadlines have yet to follow.
+    pub(crate) fn take_step(&mut self) -> Option<Step> {
+        self.step.take()
+    }
+
     pub fn wall(&self) -> WallClock {
         self.wall
     }

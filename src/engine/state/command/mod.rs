@@ -443,7 +443,7 @@ pub enum Command {
     /// The user has entered a guest.
     VmSession {
         vm: VmId,
-        session: crate::vm::session::Session,
+        session: crate::archive::session::Session,
     },
     Ingress(crate::ingress::IngressReport),
     External(crate::ExternalVerb),

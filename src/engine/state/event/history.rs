@@ -1,8 +1,8 @@
 //! Per-object event history, delta-encoded to about ten bytes per event so that each of 10,000 VMs can have one.
 
 use crate::EventKind;
-use crate::event::EVENT_MESSAGE_BYTES_MAX;
-use crate::format::encoding::append;
+use crate::support::message::EVENT_MESSAGE_BYTES_MAX;
+use crate::support::positional::append;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 

@@ -6,14 +6,12 @@ pub mod mtime;
 use super::tofu::TofuEvent;
 use super::{CloudInitStatus, DiskJobEvent, HealthState, HookId, JobId, NodeId, ObjectKind, OperationKind, VmId};
 use crate::backup::PlanEvent;
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
-
-/// The longest message in an event. The object's `error` allows a longer one.
-pub const EVENT_MESSAGE_BYTES_MAX: usize = 240;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
@@ -284,12 +282,6 @@ impl From<TofuEvent> for EventKind {
     fn from(event: TofuEvent) -> EventKind {
         EventKind::Tofu(Arc::new(event))
     }
-}
-
-/// Truncates a message to `bytes_max` at a character boundary and replaces line breaks with spaces.
-pub(super) fn truncate_message(message: &str, bytes_max: usize) -> Arc<str> {
-    let end = message.floor_char_boundary(bytes_max);
-    message.get(..end).unwrap_or(message).replace(['\n', '\r'], " ").into()
 }
 
 impl Subject {

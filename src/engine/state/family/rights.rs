@@ -1,7 +1,7 @@
 //! The commands and attributes that a guest may use. Whatever is not listed here is refused.
 
 use super::{Guest, TreeAccess};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{
     Command, JobId, JobSpec, JobVerb, Reply, SnapshotId, SnapshotOrigin, SpecChanges, State, VmId, VmSpec, VmVerb,
 };

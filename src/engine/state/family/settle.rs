@@ -2,15 +2,16 @@
 
 use super::Guest;
 use super::inherit::{check_change, narrowed};
-use crate::job::lifecycle::cancel_job;
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
-use crate::{EventKind, State};
+use crate::transaction::Transaction;
+use crate::{EventKind, JobId, State, VmTransition};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// The caller supplies it, because jobs depend on this module.
+type CancelJob = fn(&mut Transaction<'_>, JobId);
+
 /// True if it has ended a child, which has consequences of its own.
-pub(crate) fn settle_families(tx: &mut Transaction<'_>) -> bool {
+pub(crate) fn settle_families(tx: &mut Transaction<'_>, cancel_job: CancelJob) -> bool {
     if tx.state.families.parents.is_empty() && tx.state.families.snapshots.is_empty() {
         return false;
     }
@@ -20,7 +21,7 @@ pub(crate) fn settle_families(tx: &mut Transaction<'_>) -> bool {
             let Some(parent) = tx.state.families.parent(member) else { continue };
             if parent.has_ended(tx.state) {
                 unlink(tx, parent, member);
-                end(tx, member);
+                end(tx, member, cancel_job);
                 has_ended_child = true;
             } else if tx.state.owner_of(member.target()) != tx.state.owner_of(parent.target()) {
                 // It was removed, or one of them has passed to another user.
@@ -37,7 +38,7 @@ pub(crate) fn settle_families(tx: &mut Transaction<'_>) -> bool {
     has_ended_child
 }
 
-fn end(tx: &mut Transaction<'_>, child: Guest) {
+fn end(tx: &mut Transaction<'_>, child: Guest, cancel_job: CancelJob) {
     if child.has_ended(tx.state) {
         return;
     }

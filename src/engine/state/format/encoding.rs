@@ -252,11 +252,6 @@ impl State {
     }
 }
 
-/// Appends the positional encoding of a value that has no added fields.
-pub(crate) fn append(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    Encoding::Positional.append(bytes, value)
-}
-
 /// The one field that can be read from a named state of any release.
 #[derive(Deserialize)]
 struct RulesOnly {

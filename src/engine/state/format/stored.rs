@@ -15,6 +15,7 @@ use crate::queue::dispatch::ReadyQueues;
 use crate::scheduler::backfill::CapacityReservation;
 use crate::scheduler::reschedule::WaitingScan;
 use crate::secret::table::Secrets;
+use crate::support::sub_state::SubState;
 use crate::tofu::table::Workspaces;
 use crate::vm::affinity::AffinityGroup;
 use crate::{
@@ -135,35 +136,6 @@ pub(crate) struct StoredJobs {
     pub(crate) stored_inputs: OrdMap<JobId, StoredInput>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub(crate) evicted: EvictedJobs,
-}
-
-/// Maps each field of a sub-state to its place in [`StoredState`]. It is invoked beside the sub-state, whose fields are
-/// private, and does not compile if one is left out. A `derived` field is not stored: the function computes it from
-/// the other fields.
-macro_rules! stored_as {
-    ($name:ident { $($field:ident: $($place:ident).+),+ $(,)? } $(derived { $($derived:ident: $derive:path),+ })?) => {
-        impl $crate::format::stored::SubState for $name {
-            fn take_from(stored: &mut $crate::format::stored::StoredState) -> $name {
-                let loaded = $name {
-                    $($field: std::mem::take(&mut stored.$($place).+),)+
-                    $($($derived: Default::default(),)+)?
-                };
-                $(let loaded = $name { $($derived: $derive(&loaded),)+ ..loaded };)?
-                loaded
-            }
-
-            fn move_into(self, stored: &mut $crate::format::stored::StoredState) {
-                $(stored.$($place).+ = self.$field;)+
-            }
-        }
-    };
-}
-pub(crate) use stored_as;
-
-/// A sub-state whose fields are spread over [`StoredState`].
-pub(crate) trait SubState {
-    fn take_from(stored: &mut StoredState) -> Self;
-    fn move_into(self, stored: &mut StoredState);
 }
 
 impl From<StoredState> for State {

@@ -1,8 +1,8 @@
 //! Applies the commands of hooks.
 
 use super::{Content, Failure, FailureAction, Hook, HookChanges, HookSpec, HookVerb, Spool};
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::{AccessTarget, EventKind, HookId, ObjectKind, Permission, Reply, Subject};
 use blixard_text::{Refusal, name};
 use std::sync::Arc;

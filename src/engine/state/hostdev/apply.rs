@@ -4,8 +4,8 @@ use super::{
     Bus, DeviceChoice, DeviceRequest, HOST_DEVICES_MAX, HostDevice, Hostdev, HostdevVerb, PciFunction, Selector,
     UsbMatch,
 };
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
 use crate::{ANONYMOUS_USER, EventKind, Node, NodeId, ObjectKind, Reply, State, Subject, Vm};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};

@@ -1,8 +1,8 @@
 //! `hostdev=`: gives hostdevs to a VM, and takes them away.
 
 use super::{Bus, VM_HOSTDEVS_MAX};
-use crate::machine::transaction::Transaction;
 use crate::scheduler::hostdevs::check_available;
+use crate::transaction::Transaction;
 use crate::vm::device::Plugged;
 use crate::{State, Vm, VmSpec};
 use blixard_text::Refusal;

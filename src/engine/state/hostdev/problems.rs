@@ -1,9 +1,8 @@
 //! The USB devices that a running guest lacks, as its node reports them.
 
 use super::HostdevProblem;
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::vm::VmTransition;
-use crate::{EventKind, Vm};
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::{EventKind, Vm, VmTransition};
 
 impl Vm {
     pub fn hostdev_problems(&self) -> &[HostdevProblem] {

@@ -1,7 +1,7 @@
 //! The entries that admins have added to the catalogue of downloadable images.
 
 use super::import::{check_url_length, public_url};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, Firmware, ObjectKind, Reply, Subject};
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, name};

@@ -1,7 +1,7 @@
 //! Replicas of imported images: which nodes have a copy, which need one, and the effect of removing a node.
 
 use super::ImportStatus;
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{
     CONTAINER_KERNEL, EventKind, Image, Images, Isolation, JobSpec, Node, NodeId, NodeScheduleState, State, Vm,
 };

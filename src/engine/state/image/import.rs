@@ -11,8 +11,8 @@
 //! the node on which `data` is opened, and the copy of a snapshot by the node that has it.
 
 use super::SHA256_DIGITS;
-use crate::event::truncate_message;
 use crate::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_SNAPSHOTS, RULES_VOLUMES};
+use crate::support::message::truncate_message;
 use crate::{DiskImage, Firmware, Image, NodeId, VmId};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, name, size};

@@ -1,6 +1,6 @@
 //! Who may change an image.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{AccessTarget, Permission};
 use blixard_text::Refusal;
 

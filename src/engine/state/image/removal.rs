@@ -1,8 +1,8 @@
 //! Deletes images, and prunes their replaced versions.
 
 use super::owner::check_image_owner;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
 use crate::{EventKind, Image, Reply, Vm};
 use blixard_text::Refusal;

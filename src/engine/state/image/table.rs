@@ -1,8 +1,8 @@
 //! The images of the cluster.
 
 use super::{CatalogueEntry, IMAGES_MAX};
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
+use crate::support::sub_state::stored_as;
+use crate::transaction::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::{CONTAINER_KERNEL, DiskImage, EventKind, Image, ImageId, Subject};
 use blixard_text::attrs::shown;

@@ -6,10 +6,9 @@
 use super::owner::check_image_owner;
 use super::{ContainerInfo, ImportRequest};
 use crate::backup::RESTORED_CONTAINER;
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
-use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State};
+use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State, VmTransition};
 use blixard_text::Refusal;
 use blixard_text::name::{of_replaced_image, of_update};
 

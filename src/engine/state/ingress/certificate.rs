@@ -1,7 +1,7 @@
 //! The certificates that the cluster keeps for its names, and when each is due.
 
 use super::{Ingress, covers};
-use crate::event::truncate_message;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::{Guest, State, Vm};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ impl Certificate {
     pub fn failed(&self, reason: &str, now_ms: u64) -> Certificate {
         let earlier = self.failure.as_ref().map_or(0, |failure| failure.earlier.saturating_add(1));
         let delay_ms = RETRY_FIRST_MS.saturating_mul(4_u64.saturating_pow(earlier)).min(RETRY_MAX_MS);
-        let reason = truncate_message(reason, crate::vm::ERROR_BYTES_MAX);
+        let reason = truncate_message(reason, ERROR_BYTES_MAX);
         let failure = Failure { reason, earlier, retry_ms: now_ms.saturating_add(delay_ms) };
         Certificate { issued: self.issued.clone(), challenge: None, failure: Some(failure) }
     }

@@ -13,8 +13,8 @@ pub(crate) use names::{check_domain, check_hosts};
 pub use orders::PlannedOrder;
 pub(crate) use web_origin::parse_origin;
 
-use crate::machine::transaction::Transaction;
 use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE};
+use crate::transaction::Transaction;
 use crate::{Node, NodeId, ObjectKind, Reply, State, UserId, VmId};
 use blixard_util::added;
 use imbl::{OrdMap, OrdSet};

@@ -1,6 +1,6 @@
 //! Which name leads to which VM.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{AccessTarget, Permission, State, Vm, VmId, VmSpec};
 use blixard_text::Refusal;
 use blixard_text::host::{self, HTTP_PORT, HTTPS_PORT};

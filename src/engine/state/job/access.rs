@@ -1,6 +1,6 @@
 //! The permission checks of the commands that change an existing job.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{AccessTarget, JobId, Permission, VmId};
 use blixard_text::Refusal;
 

@@ -3,14 +3,13 @@
 //! An adapter exists from the first time that a node announces it. An adapter that is disabled, or whose circuit
 //! breaker is open on a node, gets no new attempts; running attempts continue.
 
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::format::frozen_messages;
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
-use crate::machine::transaction::Transaction;
 use crate::node::apply::change_node;
 use crate::scheduler::capacity::capacity_freed;
-use crate::{EventKind, Isolation, JobSpec, Node, NodeId, Reply, State, Subject};
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::support::sub_state::stored_as;
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
+use crate::{EventKind, Isolation, JobSpec, Node, NodeId, Reply, State, Subject, frozen_messages};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;

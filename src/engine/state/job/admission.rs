@@ -3,7 +3,7 @@
 use super::adapters::check_adapter_offered;
 use super::lifecycle::{apply_job_change, store_job};
 use super::spec::VM_JOB_MEMORY_BYTES_MIN;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, Image, Isolation, Job, JobId, JobSpec};
 use blixard_text::{Refusal, size};
 

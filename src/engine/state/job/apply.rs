@@ -15,9 +15,9 @@ use super::retry_dependents::retry_with_dependents;
 use super::stored_input::{HeldPart, PART_BYTES_MAX, StagedPart, StoredInput, check_input_limit};
 use crate::family::inherit;
 use crate::job::spec::syntax::check_env_rules;
-use crate::machine::transaction::Transaction;
 use crate::network::named_hosts;
 use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
 use crate::{
     AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
     JobRequest, JobStopReason, JobVerb, NodeId, Permission, Reply,

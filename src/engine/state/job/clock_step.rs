@@ -2,7 +2,7 @@
 
 use super::lifecycle::store_job;
 use crate::clocks::Step;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, Job, JobSpec};
 
 /// Saves the results, start times and deadlines that date from the minutes before the step, and that it has passed.

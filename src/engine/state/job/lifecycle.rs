@@ -3,9 +3,9 @@
 use super::JobChange;
 use super::eviction::remove_evicted_job;
 use crate::archive::emit::archive_job_change;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::account_for_job;
 use crate::scheduler::parking::park_if_unsuited;
+use crate::transaction::Transaction;
 use crate::{EventKind, Job, JobId, JobState, NodeId, Reply, RunProgress};
 use blixard_text::Refusal;
 use std::sync::Arc;

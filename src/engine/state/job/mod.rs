@@ -35,7 +35,6 @@ pub(super) mod apply;
 pub mod arrays;
 mod attempt;
 pub(crate) mod clock_step;
-pub mod cron;
 mod dependencies;
 pub mod earlier_attempts;
 pub(super) mod eviction;
@@ -48,19 +47,17 @@ mod restore;
 pub(super) mod retry;
 mod retry_dependents;
 pub(super) mod running_max;
-pub mod schedule;
 pub mod spec;
 pub mod stored_input;
 pub(super) mod table;
 
-use super::event::truncate_message;
-use super::vm::ERROR_BYTES_MAX;
 use super::{
     ArrayCounts, DependencyCondition, Event, EventKind, History, JobId, JobRequest, JobSpec, MatchedRule, NodeId,
     Subject,
 };
 use crate::rules::Rules;
 use crate::support::keyword_enum::words;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use blixard_text::Refusal;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;

@@ -4,8 +4,7 @@
 //! shared-memory packet switches", 1998, with alpha = 1): no user may hold more than remains free. One user gets at
 //! most half, two get a third each, and a newcomer always finds some capacity.
 
-use crate::format::frozen_messages;
-use crate::{EvictedJob, Job, JobId, JobInput, JobSpec, Jobs};
+use crate::{EvictedJob, Job, JobId, JobInput, JobSpec, Jobs, frozen_messages};
 use blixard_text::Refusal;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};

@@ -2,13 +2,12 @@
 
 use super::admission::{check_job_environment, new_job_id};
 use super::lifecycle::store_job;
-use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
-use crate::event::truncate_message;
-use crate::format::frozen_messages;
-use crate::machine::transaction::Transaction;
-use crate::vm::ERROR_BYTES_MAX;
+use crate::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::{
     AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Permission, Reply, RunProgress, State,
+    frozen_messages,
 };
 use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};

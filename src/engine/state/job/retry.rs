@@ -2,7 +2,7 @@
 
 use super::JobChange;
 use super::lifecycle::store_job;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{DependencyCondition, EventKind, InputMode, Job, JobId, JobState, JobStopReason};
 use blixard_text::Refusal;
 

@@ -4,7 +4,7 @@ use super::access::{check_control, check_target_vm_access};
 use super::arrays::retry_array;
 use super::lifecycle::{apply_job_change, charge_job_changes};
 use super::retry::retry_job;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{InputMode, Job, JobId, JobState, JobStopReason, Jobs, Reply};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@
 //! A member holds its slot while it is ready or active, and gives it up during the backoff before a retry.
 
 use super::lifecycle::store_job;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, Job, JobId, JobState, Subject};
 use std::collections::BTreeMap;
 

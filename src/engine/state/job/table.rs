@@ -3,12 +3,11 @@
 use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
-use crate::VmId;
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
 use crate::support::index::{Counts, differences, update_index};
+use crate::support::sub_state::stored_as;
+use crate::transaction::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
-use crate::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject};
+use crate::{Change, EventKind, Job, JobId, JobInput, JobState, NodeId, ObjectKind, Subject, VmId};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};

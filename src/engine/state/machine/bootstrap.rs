@@ -1,9 +1,9 @@
 //! The first entry of a cluster, which creates its first node, its first admin and the default pool.
 
 use crate::archive::emit::switch_history;
-use crate::machine::transaction::Transaction;
 use crate::network::apply::create_pool;
 use crate::rules::Rules;
+use crate::transaction::Transaction;
 use crate::{
     ClusterSettings, DEFAULT_NETWORK, DEFAULT_POOL, EventKind, Node, NodeId, ObjectKind, Reply, Role, Subject,
 };

@@ -2,12 +2,9 @@
 //!
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
-use crate::TokenVerb;
-use crate::archive::emit::archive_session;
-use crate::archive::emit::prune_history;
+use crate::archive::emit::{archive_session, prune_history};
 use crate::backup::apply::plan_verb;
 use crate::call::{self, Call};
-use crate::clocks::apply::{follow_step, report_clock};
 use crate::declaration::{declare, leave_sets};
 use crate::family::rights;
 use crate::family::settle::settle_families;
@@ -24,15 +21,14 @@ use crate::image::removal::{delete_image, prune};
 use crate::job::adapters::{adapter_verb, announce_adapters};
 use crate::job::apply::{append_job_input, create_job, job_report, job_verb, resume_drains, store_job_input};
 use crate::job::eviction::recall::{recall_job, recall_members};
+use crate::job::lifecycle::cancel_job;
 use crate::job::recurring::create_due_runs;
 use crate::machine::bootstrap::bootstrap;
-use crate::machine::context::Context;
 use crate::machine::entry::Effects;
-use crate::machine::transaction::Transaction;
-use crate::machine::upgrade::check_rules;
 use crate::network::apply::{create_pool, delete_pool, set_pool};
 use crate::network::attachment::follow_nodes;
 use crate::node::apply::{NodeUpArgs, node_down, node_up, node_verb, set_node};
+use crate::node::clock::{follow_step, report_clock};
 use crate::node::health::report_node_health;
 use crate::node::lease::{expire_lease, renew_lease};
 use crate::node::membership::{NodeJoinArgs, announce_node, replace_raft_id};
@@ -40,23 +36,27 @@ use crate::node::platform::report_platform;
 use crate::node::votes::record_voters;
 use crate::operation::apply::{create_operation, expire_operations, operation_verb};
 use crate::queue::apply::queue_verb;
-use crate::recovery;
 use crate::scheduler::job_dispatch::settle_jobs;
 use crate::scheduler::reschedule::settle_vms;
 use crate::secret::apply::{delete_secrets_of, secret_verb};
 use crate::secret::keys::{KeyVerb, key_verb};
 use crate::settings::set_settings;
+use crate::sharing::unshare_all;
 use crate::storage::apply::storage_verb;
 use crate::tofu::apply::{disown_workspaces, expire_workspaces, tofu_verb};
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
 use crate::user::external::{self, ExternalVerb};
-use crate::user::sharing::unshare_all;
 use crate::vm::apply::{vm_report, vm_verb};
 use crate::vm::create::create_vm;
 use crate::vm::expiry::expire_vms;
 use crate::volume::named::restore::replace_missing;
 use crate::volume::named::{apply::volume_verb, create::create_volume, report::volume_report, settle::settle_volumes};
 use crate::volume::snapshot::remove_unused_snapshots;
-use crate::{AccessTarget, CallId, Command, Entry, JobId, Permission, PlanVerb, Principal, Reply, State, StorageVerb};
+use crate::{
+    AccessTarget, CallId, Command, ENTRY_FORMAT, Entry, JobId, Permission, PlanVerb, Principal, Reply, State,
+    StorageVerb, TokenVerb, recovery,
+};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 
@@ -92,7 +92,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         settle_vms(tx)?;
         settle_volumes(tx);
         settle_jobs(tx);
-        let has_ended_child = settle_families(tx);
+        let has_ended_child = settle_families(tx, cancel_job);
         if !call::run::settle(tx, dispatch) && !has_ended_child {
             break;
         }
@@ -175,6 +175,19 @@ fn run_idempotent(tx: &mut Transaction<'_>, command: &Command, call: Option<&mut
         tx.state.idempotency_keys.set_call(user, key, call);
     }
     Ok(reply)
+}
+
+/// Refuses a command that needs newer rules. The first entry of a cluster sets them.
+fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
+    let rules = tx.rules().number();
+    // `since` visits every attribute, which an upgraded cluster is spared.
+    if rules >= ENTRY_FORMAT || command.since() <= rules || matches!(command, Command::Init { .. }) {
+        return Ok(());
+    }
+    let needed = command.since();
+    Err(Refusal::again(format!(
+        "busy: this command needs rules {needed} and the cluster has rules {rules}: upgrade every node first"
+    )))
 }
 
 /// Whether the idempotency key refers to a recurring job that has since been removed. Such a job is recreated;

@@ -3,13 +3,11 @@
 //! The preview is for that node's readers only. It is never stored or applied to, and nothing follows from it: no VM is
 //! restarted and no dependent job is released.
 
-use crate::Principal;
-use crate::machine::context::Context;
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
 use crate::{
-    ActualState, Command, DesiredState, EntryId, Job, JobId, JobReport, LastChange, NodeId, ObjectKind, RestartPolicy,
-    State, Vm, VmId, VmReport,
+    ActualState, Command, DesiredState, EntryId, Job, JobId, JobReport, LastChange, NodeId, ObjectKind, Principal,
+    RestartPolicy, State, Vm, VmId, VmReport, VmTransition,
 };
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Applies the commands of address pools.
 
 use super::attachment::{check_change, follow_nodes, is_overlay_by_default};
-use crate::machine::context::Context;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
 use crate::{EventKind, Reply, Subject};
 use blixard_ipam::{Ipam, PoolSettings};
 use blixard_text::{Refusal, name};

@@ -1,6 +1,6 @@
 //! Keeps pools consistent with the nodes and VMs: node addresses on overlays, and the limits of a host's bridge.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{Nodes, ObjectKind, State, Vm, VmId, VmSpec, Vms};
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, Underlay};
 use blixard_text::Refusal;

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use super::EgressRule;
-use crate::job::spec::JobSecret;
-use crate::node::platform::Feature;
-use crate::{JobSpec, State, Vm, VmSpec};
+use crate::{Feature, JobSecret, JobSpec, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use blixard_text::host::HostPattern;
 

@@ -1,25 +1,24 @@
 //! Applies the verbs and reports of nodes, and removes nodes.
 
+use super::clock::report_clock;
+use super::upgrade::raise_rules;
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
 use crate::backup::apply::fail_runs_on_removed_node;
-use crate::clocks::{ClockReport, apply::report_clock};
+use crate::clocks::ClockReport;
 use crate::hostdev::apply::drop_devices_of;
 use crate::job::lifecycle::mark_jobs_lost;
-use crate::machine::transaction::Transaction;
-use crate::machine::upgrade::raise_rules;
+use crate::labels::check_labels;
 use crate::network::attachment::follow_nodes;
-use crate::operation;
 use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
 use crate::operation::storage_move::show_pauses_on;
-use crate::recovery;
 use crate::scheduler::capacity::capacity_freed;
 use crate::secret::keys::lose_keys_on;
-use crate::vm::constraints::check_labels;
+use crate::transaction::Transaction;
 use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
 use crate::volume::search;
 use crate::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb,
-    OvercommitRatios, Permission, Reply, Vm,
+    OvercommitRatios, Permission, Reply, Vm, operation, recovery,
 };
 use blixard_text::{Refusal, name};
 use blixard_util::mutants::{Mutant, injected};

@@ -1,9 +1,9 @@
 //! The replicated health of a node: the problems that it last reported. A node without problems reports nothing.
 
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
 use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING};
 use crate::support::keyword_enum::words;
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::{EventKind, HealthState, Node, Reply, State};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

@@ -2,14 +2,12 @@
 
 use super::apply::change_node;
 use crate::job::lifecycle::mark_jobs_lost;
-use crate::machine::transaction::Transaction;
-use crate::operation;
 use crate::operation::migration::apply::fail_migrations_of;
 use crate::operation::storage_move::show_pauses_on;
-use crate::recovery;
+use crate::transaction::Transaction;
 use crate::vm::lifecycle::{change_vms_on, forget_health_on};
 use crate::volume::search;
-use crate::{EventKind, NodeId, Reply};
+use crate::{EventKind, NodeId, Reply, operation, recovery};
 use blixard_text::{Refusal, duration};
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};

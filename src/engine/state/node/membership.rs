@@ -4,10 +4,10 @@
 //! reused: a node that lost its store gets a new one, because the new store does not know how the old identity voted.
 
 use super::apply::change_node;
-use crate::machine::context::Context;
-use crate::machine::transaction::Transaction;
-use crate::machine::upgrade::raise_rules;
+use super::upgrade::raise_rules;
 use crate::support::keyword_enum::words;
+use crate::transaction::Transaction;
+use crate::transaction::context::Context;
 use crate::{AccessTarget, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, Nodes, Permission, Reply, Subject, Users};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};

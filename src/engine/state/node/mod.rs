@@ -1,12 +1,14 @@
 //! Nodes: the state machine's record of each host in the cluster.
 
 pub(super) mod apply;
+pub(crate) mod clock;
 pub(super) mod health;
 pub(super) mod invariants;
 pub(super) mod lease;
 pub mod membership;
 pub(super) mod platform;
 pub(super) mod table;
+mod upgrade;
 pub mod votes;
 
 use super::rules::RULES_POSITIONAL;

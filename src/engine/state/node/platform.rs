@@ -1,8 +1,8 @@
 //! The virtual hardware and the shared storage that a node offers to VMs.
 
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
 use crate::support::keyword_enum::words;
+use crate::transaction::Transaction;
 use crate::{Nodes, ObjectKind, Reply};
 use blixard_text::Refusal;
 use blixard_util::added;

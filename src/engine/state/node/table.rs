@@ -1,10 +1,10 @@
 //! The nodes of the cluster, and the position and timestamp of each one's last entry.
 
 use super::votes::VoterRecord;
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
 use crate::restore::FirstNode;
 use crate::support::index::update_index;
+use crate::support::sub_state::stored_as;
+use crate::transaction::context::Context;
 use crate::{ENTRY_FORMAT, Entry, EventKind, Invite, Node, NodeId, NodeRole, NodeScheduleState, RaftId, Subject, VmId};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;

@@ -10,8 +10,8 @@
 //! change. The recorded set therefore always includes every node that may vote.
 
 use super::membership::NODES_MAX;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
 use crate::{Command, Node, NodeRole, NodeScheduleState, Nodes, ObjectKind, RaftId, Reply, State};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};

@@ -2,14 +2,12 @@
 
 use super::admit::check_cancellable;
 use super::{SavedVm, backup, disk_job, migration, restore};
-use crate::machine::transaction::Transaction;
-use crate::recovery;
 use crate::support::keyword_enum::words;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::volume::named;
 use crate::{
     DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
-    Reply, State, Vm, VmId, VmSpec, Work,
+    Reply, State, Vm, VmId, VmSpec, VmTransition, Work, recovery,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

@@ -3,10 +3,9 @@
 //! counts against neither the limit of snapshots nor the quota.
 
 use super::admit::{admit, check_not_read};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::volume::snapshot::{BASES_MAX, take_temporary};
-use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, Work};
+use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, VmTransition, Work};
 use blixard_text::Refusal;
 
 pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, plan: Option<PlanId>) -> Result<VmTransition, Refusal> {

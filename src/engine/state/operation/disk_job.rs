@@ -3,14 +3,13 @@
 //! A VM has one job at a time, and its disk stays on its node until the job is over. The node does the job whatever the
 //! VM's state, and before a start. It must be able to repeat a job, because it may crash before it reports.
 
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
 use crate::support::keyword_enum::words;
-use crate::vm::{ERROR_BYTES_MAX, VmTransition};
+use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::volume::snapshot::rotate;
 use crate::{
     ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmId,
-    Work,
+    VmTransition, Work,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;

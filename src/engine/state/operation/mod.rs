@@ -26,10 +26,10 @@ pub use restore::{Restore, SavedVm};
 pub use table::{CLIENT_TIMEOUT_MS, OperationRecord, OperationState, Operations};
 pub use write::check_replaceable;
 
-use crate::event::truncate_message;
 use crate::recovery::Recovery;
 use crate::support::keyword_enum::words;
-use crate::vm::ERROR_BYTES_MAX;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::volume::storage_id;
 use crate::{
     Allocation, DiskJob, DiskMove, DiskWrite, DiskWriteStatus, Migration, NodeId, OperationId, SnapshotId, Vm,
 };
@@ -125,7 +125,7 @@ impl Work {
             Work::Backup(_) => "being backed up".to_owned(),
             Work::Restore(_) => "being restored".to_owned(),
             Work::MoveStorage(disk) => {
-                format!("moving a disk to storage {}", crate::storage::name_of(disk.to.as_deref()))
+                format!("moving a disk to storage {}", storage_id::name_of(disk.to.as_deref()))
             }
             Work::Recover(_) => "being recovered from a lost node".to_owned(),
             Work::Devices => "changing its devices or volumes".to_owned(),

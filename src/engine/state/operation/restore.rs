@@ -3,9 +3,8 @@
 
 use super::admit::{admit, check_not_read};
 use super::write::{check_replaceable, place_disk};
-use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::check_disk_resize;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::service::with_permitted_secrets;
 use crate::vm::spec::UNIT_BYTES;
@@ -13,7 +12,7 @@ use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, und
 use crate::volume::named::settle::remove_volume;
 use crate::{
     AccessTarget, ActualState, DiskWriteStatus, EventKind, NamedVolume, Operation, OperationKind, Permission, State,
-    Vm, VmId, VmIdentity, VmSpec, VolumeId, Work,
+    Vm, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
 };
 
 use blixard_text::Refusal;

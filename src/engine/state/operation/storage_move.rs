@@ -9,15 +9,15 @@
 
 use super::admit::check_present;
 use super::{OperationKind, VmOperations, Work, admit};
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::vm::ids;
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::check_volume_failover;
 use crate::volume::named::placement::free_bytes;
 use crate::volume::named::settle::store_volume;
-use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VolumeId, storage};
+use crate::volume::storage_id;
+use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VmTransition, VolumeId};
 use blixard_text::{Refusal, size};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -167,7 +167,7 @@ fn check_copyable(vm: &Vm, volume: Option<&NamedVolume>, is_live: bool) -> Resul
 
 fn check_fits(state: &State, node: NodeId, to: &Option<Arc<str>>, bytes: u64) -> Result<(), Refusal> {
     let node = state.nodes.existing(node)?;
-    let name = storage::name_of(to.as_deref());
+    let name = storage_id::name_of(to.as_deref());
     let problem = match free_bytes(state, &node, to.as_ref()) {
         _ if !state.can_reach(&node, to.as_deref()) => {
             format!("{} cannot use it; see storage/{name}/status", node.name)
@@ -185,13 +185,13 @@ fn is_running(vm: &Vm) -> bool {
 }
 
 fn assign(tx: &mut Transaction<'_>, vm: &mut Vm, volume: Option<NamedVolume>, to: Option<Arc<str>>) {
-    let name = storage::name_of(to.as_deref());
+    let name = storage_id::name_of(to.as_deref());
     if let Some(mut volume) = volume {
-        volume.contents.redirect_search(storage::name_of(volume.shared_storage.as_deref()), name, tx.cx.seq);
+        volume.contents.redirect_search(storage_id::name_of(volume.shared_storage.as_deref()), name, tx.cx.seq);
         return store_volume(tx, NamedVolume { shared_storage: to, found_as: None, ..volume }, Some(EventKind::Set));
     }
     Arc::make_mut(&mut vm.spec).storage = Some(name.to_owned());
-    vm.volume.contents.redirect_search(storage::name_of(vm.volume.shared_storage.as_deref()), name, tx.cx.seq);
+    vm.volume.contents.redirect_search(storage_id::name_of(vm.volume.shared_storage.as_deref()), name, tx.cx.seq);
     vm.volume.shared_storage = to;
     vm.volume.found_as = None;
 }
@@ -213,7 +213,7 @@ pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report:
             vm.operations.end(OperationKind::MoveStorage, Err(reason));
             vm.record_disk_job_error(&format!(
                 "moving to storage {} failed: {reason}",
-                storage::name_of(disk.to.as_deref())
+                storage_id::name_of(disk.to.as_deref())
             ))
         }
         (MoveReport::Paused(is_paused), _) if *is_paused != disk.is_paused => {

@@ -1,8 +1,8 @@
 //! The numbered operations of the cluster: those that are running, and the outcomes of the last ones.
 
-use crate::machine::context::Context;
-use crate::machine::transaction::Moment;
 use crate::support::keyword_enum::words;
+use crate::transaction::Moment;
+use crate::transaction::context::Context;
 use crate::{AccessTarget, NamedVolume, NodeId, OperationId, OperationKind, State, Vm, VmId, VolumeId};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;

@@ -1,8 +1,8 @@
 //! The operations that start or end as a consequence of a VM's transition.
 
 use super::admit::check_not_read;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
+use crate::transaction::Transaction;
 use crate::{ObjectKind, OperationKind, Snapshot, SnapshotPhase, State, Vm, Work};
 
 /// Starts and ends the operations that follow from a VM's transition, and records all of them in the table.

@@ -4,12 +4,11 @@
 //! against starts, moves and other writes. Those that come later wait until the node has reported the outcome.
 
 use super::{VmOperations, admit};
-use crate::event::truncate_message;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::vm_placement::place;
 use crate::support::keyword_enum::words;
-use crate::vm::{ERROR_BYTES_MAX, VmTransition};
-use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, State, Vm, Work};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
+use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, State, Vm, VmTransition, Work};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::bulk::{QueueBulkOp, start_bulk_op};
 use super::settings::QueueSettings;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, QueueVerb, Queues, Reply, RouteQuery, Routes, Subject};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;

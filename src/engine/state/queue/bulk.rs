@@ -3,8 +3,8 @@
 
 use crate::job::lifecycle::{BULK_JOBS_MAX, change_each_job};
 use crate::job::retry::retry_job;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::job_capacity_freed;
+use crate::transaction::Transaction;
 use crate::{JobId, Reply, State};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

@@ -17,7 +17,7 @@ use super::parking::Recheck;
 use super::settings::{QueueChanges, QueueSettings};
 pub use super::{AGING_INTERVAL_MS, FIT_TEST_COST, FIT_TESTS_MAX, Fit, SchedulingClass};
 use super::{Candidate, Queue, QueuePosition, QueueScan, Readiness, ScanRound, ensure, queue_position};
-use crate::format::frozen_messages;
+use crate::frozen_messages;
 use crate::route::DEFAULT_QUEUE;
 use blixard_text::Refusal;
 use blixard_util::added;

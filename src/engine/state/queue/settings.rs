@@ -89,15 +89,15 @@ impl Default for QueueSettings {
 /// Changes to [`QueueSettings`] made by `set`. An outer None keeps a value; an inner None removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChanges {
-    #[serde(with = "crate::format::nested_option")]
+    #[serde(with = "crate::support::nested_option")]
     pub running_max: Option<Option<u64>>,
-    #[serde(with = "crate::format::nested_option")]
+    #[serde(with = "crate::support::nested_option")]
     pub per_user_max: Option<Option<u64>>,
-    #[serde(with = "crate::format::nested_option")]
+    #[serde(with = "crate::support::nested_option")]
     pub per_second: Option<Option<u64>>,
     pub weight: Option<u64>,
     pub waiting_max: Option<u64>,
-    #[serde(with = "crate::format::nested_option")]
+    #[serde(with = "crate::support::nested_option")]
     pub allowed: Option<Option<IsolationSet>>,
 }
 

@@ -3,11 +3,10 @@
 use super::bulk::{BulkCursor, QueueBulkOp};
 use super::dispatch::{QUEUES_MAX, ReadyQueues};
 use super::settings::QueueSettings;
-use crate::format::frozen_messages;
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
 use crate::route::DEFAULT_QUEUE;
-use crate::{EventKind, Job, JobSpec, JobState, ObjectKind, Reply, Subject};
+use crate::support::sub_state::stored_as;
+use crate::transaction::context::Context;
+use crate::{EventKind, Job, JobSpec, JobState, ObjectKind, Reply, Subject, frozen_messages};
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};

@@ -1,15 +1,18 @@
 //! The verb `recover`, the reports of a recovery's target, and what the loss or return of a node does to recoveries.
 
-use super::Automatic;
 use super::stranded::CHOOSE_UNSAVED;
 use super::switch::{start_after_switch, switch};
-use super::{Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, policy};
-use crate::event::truncate_message;
-use crate::machine::transaction::Transaction;
+use super::{
+    Automatic, Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, policy,
+};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::vm::device::ATTACHED_VOLUMES_MAX;
-use crate::vm::{ERROR_BYTES_MAX, VmTransition};
 use crate::volume::named::settle::store_volume;
-use crate::{ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Reply, State, Vm, VmId, Work};
+use crate::{
+    ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Reply, State, Vm, VmId, VmTransition,
+    Work,
+};
 use blixard_text::Refusal;
 use std::sync::Arc;
 

@@ -4,9 +4,8 @@
 
 use super::apply::begin;
 use super::{Automatic, Choices, Outcome};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
-use crate::{EventKind, HaPolicy, Node, OperationKind, Vm};
+use crate::transaction::Transaction;
+use crate::{EventKind, HaPolicy, Node, OperationKind, Vm, VmTransition};
 use blixard_text::time::rfc3339;
 use blixard_util::mutants::{Mutant, injected};
 

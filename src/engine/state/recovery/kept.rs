@@ -1,6 +1,6 @@
 //! Kept volumes: the disks that a recovery has left on a lost node. They have the writes since the backup.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::volume::named::create::unchecked_draft;
 use crate::volume::named::settle::{remove_volume, store_volume};
 use crate::volume::named::{SERIAL_BYTES_MAX, VolumeOrigin, VolumeTask};

@@ -1,9 +1,8 @@
 //! The conditions of `ha=restore`: which backups it may use, and when it tries next.
 
 use super::{Automatic, SavedBackup};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
-use crate::{HaPolicy, Node, NodeId, State, Vm};
+use crate::transaction::Transaction;
+use crate::{HaPolicy, Node, NodeId, State, Vm, VmTransition};
 use blixard_text::duration;
 use std::sync::Arc;
 

@@ -2,14 +2,12 @@
 
 use super::kept::{keep_disk, keep_in_place};
 use super::{Outcome, Recovery, Unsaved};
-use crate::ActualState;
-use crate::VmId;
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
 use crate::operation::write::UNREPORTED;
-use crate::vm::{ERROR_BYTES_MAX, Retries, VmTransition};
+use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
+use crate::vm::Retries;
 use crate::volume::named::settle::store_volume;
-use crate::{Contents, DesiredState, EventKind, NamedVolume, Node, OperationKind, Vm};
+use crate::{ActualState, Contents, DesiredState, EventKind, NamedVolume, Node, OperationKind, Vm, VmId, VmTransition};
 use blixard_text::Refusal;
 use std::sync::Arc;
 

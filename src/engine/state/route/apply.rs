@@ -1,6 +1,6 @@
 //! Applies writes to `jobs/routes`.
 
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{EventKind, ObjectKind, Reply, Routes, Subject};
 use blixard_text::Refusal;
 

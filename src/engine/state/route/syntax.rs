@@ -8,7 +8,7 @@ use super::RULE_BYTES_MAX;
 use super::rule::{
     Comparison, Isolation, NumericAttribute, RoutingRule, RuleActions, RuleCondition, TextAttribute, list,
 };
-use crate::vm::constraints::parse_labels;
+use crate::labels::parse_labels;
 use blixard_text::attrs::{Attr, Escapes, check_no_duplicates, parse_words_with, shown};
 use blixard_text::{Refusal, duration, name, size, unknown};
 use std::str::FromStr;

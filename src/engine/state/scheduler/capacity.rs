@@ -1,6 +1,6 @@
 //! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::volume::snapshot::Template;
 use crate::{ActualState, DesiredState, Job, Node, NodeId, ObjectKind, Scheduler, Vm};
 use blixard_util::mutants::{Mutant, injected};

@@ -7,9 +7,9 @@ use super::reservation::{consume_reservation, is_starved, reserve_for_jobs, reva
 use crate::job::eviction::evict_jobs;
 use crate::job::lifecycle::{JOB_BATCH_MAX, fire_job_timers, notify_dependents, store_job};
 use crate::job::running_max::release_members;
-use crate::machine::transaction::Transaction;
 use crate::queue::bulk::continue_bulk_ops;
 use crate::queue::dispatch::{FIT_TESTS_MAX, Fit, PopResult};
+use crate::transaction::Transaction;
 use crate::{Job, JobId, State, Subject};
 use std::sync::Arc;
 

@@ -1,10 +1,9 @@
 //! The first stage of a drain: live migration of every VM that allows it.
 
 use super::vm_placement::place_migration;
-use crate::machine::transaction::Transaction;
 use crate::operation::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
-use crate::vm::VmTransition;
-use crate::{Node, NodeId, State, Vm};
+use crate::transaction::Transaction;
+use crate::{Node, NodeId, State, Vm, VmTransition};
 
 /// The most concurrent migrations from a draining node. They share its link, so more would converge worse.
 const MIGRATIONS_MAX: usize = 4;

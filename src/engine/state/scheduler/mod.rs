@@ -18,7 +18,7 @@ pub(super) mod reservation;
 pub(super) mod vm_placement;
 
 use super::{Allocation, NodeId};
-use crate::format::stored::stored_as;
+use crate::support::sub_state::stored_as;
 use backfill::CapacityReservation;
 use imbl::OrdMap;
 use reschedule::WaitingScan;

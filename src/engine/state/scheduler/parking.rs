@@ -5,7 +5,7 @@
 //! matter, the parked jobs are rechecked in batches while the other jobs continue to start.
 
 use super::job_placement::{suits, unplaceable_reason};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{Event, EventKind, Job, JobId, State, Subject};
 
 /// The most parked jobs that one entry rechecks, and the most that its scans park beyond their usual budget.

@@ -12,16 +12,15 @@ use super::compatibility::is_limited_by_features;
 use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
 use super::vm_placement::{VmPlacement, place};
-use crate::machine::transaction::Transaction;
 use crate::node::apply::{change_node, remove_node};
 use crate::operation::Relocation;
 use crate::operation::admit::holder;
-use crate::vm::VmTransition;
-use crate::vm::WaitKey;
-use crate::vm::ids;
+use crate::transaction::Transaction;
+use crate::vm::{WaitKey, ids};
 use crate::volume::named::settle::settle_volumes_on;
 use crate::{
-    ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId, Work,
+    ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId,
+    VmTransition, Work,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};

@@ -13,9 +13,9 @@ use super::capacity::job_capacity_freed;
 use super::filter_reason::{FilterReason, ReservationHolder};
 use super::job_placement::{job_filter_reason, job_shortage, queue_limit_reason};
 use super::vm_placement::{vm_filter_reason, vm_shortage};
-use crate::machine::transaction::Transaction;
 use crate::queue::dispatch::AGING_INTERVAL_MS;
 use crate::queue::fully_aged_at_ms;
+use crate::transaction::Transaction;
 use crate::{ActualState, Allocation, Job, Node, NodeId, State, Vm};
 use std::sync::Arc;
 

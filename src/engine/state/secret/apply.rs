@@ -3,7 +3,7 @@
 use super::{
     CHUNK_OVERHEAD_BYTES, CHUNKS_MAX, SealedValue, Secret, SecretVerb, VALUE_BYTES_MAX, WrappedKey, value_too_long,
 };
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{AccessTarget, ActualState, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
 use blixard_text::host::{HTTP_PORT, HostPattern};
 use blixard_text::url_place::UrlPlace;

@@ -1,6 +1,6 @@
 //! The record of the cluster keys: their ids, and the nodes that hold each. The keys themselves never enter the log.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{EventKind, Node, NodeId, Nodes, ObjectKind, Reply, Secrets, State, Subject};
 use blixard_text::Refusal;
 use imbl::{OrdMap, OrdSet};

@@ -1,12 +1,11 @@
 //! Creates, changes and deletes Ceph storages, and records what the nodes report about them.
 
 use super::{BUILT_IN, CephChanges, CephSpec, CephStorage, PoolUsage};
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::vm::VmTransition;
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::volume::named::settle::store_volume;
-use crate::{ActualState, EventKind, HealthState, ObjectKind, Reply, State, Subject, Vm};
+use crate::{ActualState, EventKind, HealthState, ObjectKind, Reply, State, Subject, Vm, VmTransition};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,27 +1,20 @@
 //! The places that hold disks: each node's data directory, the shared directory, and pools of a Ceph cluster.
-//!
-//! A disk records its place as a storage id: None for a local disk, the id of the shared directory, or `rbd:NAME`.
 
 pub(crate) mod apply;
 mod spec;
 
+pub use crate::volume::storage_id::{BUILT_IN, LOCAL, SHARED, is_ceph, name_of};
 pub use apply::StorageVerb;
 pub use spec::{CephChanges, CephSpec, parse_monitor};
 
 use crate::node::NO_HYPERVISOR;
+use crate::volume::storage_id::CEPH_PREFIX;
 use crate::{HealthState, Node, NodeId, State, Vm, Volume};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-
-pub const LOCAL: &str = "local";
-pub const SHARED: &str = "shared";
-/// Their numbers are 1 and 2.
-pub const BUILT_IN: [&str; 2] = [LOCAL, SHARED];
-/// The id of a shared directory has no colon.
-const CEPH_PREFIX: &str = "rbd:";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CephStorage {
@@ -104,14 +97,6 @@ impl Storages {
         self.named(name)
             .ok_or_else(|| Refusal::not_found(format!("storage '{}' was not found: see storage/list", shown(name))))
     }
-}
-
-pub fn name_of(id: Option<&str>) -> &str {
-    id.map_or(LOCAL, |id| id.strip_prefix(CEPH_PREFIX).unwrap_or(SHARED))
-}
-
-pub fn is_ceph(id: Option<&str>) -> bool {
-    id.is_some_and(|id| id.starts_with(CEPH_PREFIX))
 }
 
 impl Volume {

@@ -6,9 +6,9 @@ use super::{
     WorkspaceAccess, WorkspaceChanges, WorkspaceSpec, WriteEffect, WriteIntent,
 };
 use crate::archive::ArchiveRecord;
-use crate::machine::transaction::Transaction;
 use crate::rules::Rules;
 use crate::secret::WrappedKey;
+use crate::transaction::Transaction;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name};

@@ -3,7 +3,7 @@
 use super::USERS_MAX;
 use super::access::{ACCESS_RECORDS_MAX, CONFINED_VMS_MAX, REVOKED_MAX, SERIAL_DIGITS_MAX};
 use super::lockout::check_root_is_enabled;
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{
     ANONYMOUS_USER, EventKind, QuotaChanges, Reply, Role, Subject, User, UserAccess, UserId, Users, VmId, Vms,
 };

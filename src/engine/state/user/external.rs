@@ -4,7 +4,7 @@
 //! when it expires or is revoked.
 
 use super::token::{Issuer, Token};
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{Reply, Role, State, User, Users};
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, name};

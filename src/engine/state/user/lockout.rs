@@ -1,7 +1,7 @@
 //! Lockout: disabled users, and uids that no longer have a user but must not become anonymous.
 
 use super::access::ACCESS_RECORDS_MAX;
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{ANONYMOUS_USER, Reply, User, Users};
 use blixard_text::Refusal;
 

@@ -7,7 +7,6 @@ pub(super) mod invariants;
 pub(super) mod lockout;
 pub mod names;
 pub(super) mod quota;
-pub(super) mod sharing;
 pub(super) mod table;
 pub mod token;
 pub(super) mod usage;

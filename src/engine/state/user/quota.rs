@@ -3,8 +3,7 @@
 //! A check looks only at the resources that a request adds to. A user who is over a limit can therefore still lower
 //! that usage and use the other resources. Only requests are checked, never the cluster's own restarts and moves.
 
-use crate::format::frozen_messages;
-use crate::{JobSpec, QuotaResource, State, Usage, Users};
+use crate::{JobSpec, QuotaResource, State, Usage, Users, frozen_messages};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

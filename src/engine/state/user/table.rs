@@ -1,6 +1,6 @@
 //! The users of the cluster and their indexes.
 
-use crate::format::stored::stored_as;
+use crate::support::sub_state::stored_as;
 use crate::{Quota, User, UserAccess, UserId};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;

@@ -1,6 +1,6 @@
 //! Tokens, with which users authenticate over HTTP. The state has only their hashes.
 
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{Reply, User, UserId, Users};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::time::rfc3339;

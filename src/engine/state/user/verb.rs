@@ -1,7 +1,7 @@
 //! The verbs that end or restore a user's access.
 
 use super::external::keep_logins;
-use crate::machine::context::Context;
+use crate::transaction::context::Context;
 use crate::{Reply, Users};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

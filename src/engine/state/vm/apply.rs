@@ -1,21 +1,19 @@
 //! Applies the verbs and reports of VMs.
 
 use super::change::{change_address, check_quota, set_vm};
-use super::{FAILURES_MAX, VmTransition, device};
-use super::{delete, sleep};
+use super::{FAILURES_MAX, VmTransition, delete, device, sleep};
 use crate::call::deferred::{defer, line_up};
-use crate::machine::transaction::Transaction;
 use crate::operation::apply::make_irreversible;
 use crate::operation::migration::apply as migration;
 use crate::operation::{disk_job, storage_move, write};
 use crate::scheduler::capacity::capacity_freed;
 use crate::scheduler::vm_placement::{VmPlacement, place};
+use crate::transaction::Transaction;
 use crate::volume::{search, snapshot};
 use crate::{
-    AccessTarget, ActualState, Conditions, EventKind, FoundSnapshot, Node, OperationKind, Reply, Vm, VmId, VmReport,
-    VmSpec, VmVerb,
+    AccessTarget, ActualState, Conditions, DiskWrite, EventKind, FoundSnapshot, Node, OperationKind, Reply, State, Vm,
+    VmId, VmReport, VmSpec, VmVerb,
 };
-use crate::{DiskWrite, State};
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 

@@ -5,26 +5,24 @@ use super::boot::{check_boot, check_image_change};
 use super::device::nic::set_nics;
 use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
-use crate::TreeAccess;
 use crate::attr_table::Heir;
 use crate::backup::owners::record_new_owner;
 use crate::call::deferred::check_nothing_deferred;
 use crate::family::inherit;
 use crate::hostdev::assign::set_hostdevs;
 use crate::job::spec::syntax::check_env_rules;
-use crate::machine::transaction::Transaction;
 use crate::network::attachment::check_publishable;
-use crate::network::named_hosts;
-use crate::network::{check_low_ports, check_service_ports};
+use crate::network::{check_low_ports, check_service_ports, named_hosts};
 use crate::operation::admit::admit;
 use crate::scheduler::compatibility::check_live_features;
 use crate::scheduler::vm_placement::check_disk_resize;
+use crate::transaction::Transaction;
 use crate::volume::location::check_storage;
 use crate::volume::named::attach::{attach_missing, check_volume_failover};
-use crate::volume::snapshot;
+use crate::volume::{snapshot, storage_id};
 use crate::{
     AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
-    State, Usage, Vm, VmSpec, storage,
+    State, TreeAccess, Usage, Vm, VmSpec,
 };
 use blixard_text::Refusal;
 use std::net::IpAddr;
@@ -78,7 +76,7 @@ pub(crate) fn redefine(
         let (name, owner) = (old.display_name(), &old.owner);
         return Err(Refusal::exists(format!("{name} exists, and is another user's; add owner={owner} to change it")));
     }
-    let current = storage::name_of(old.volume.shared_storage.as_deref());
+    let current = storage_id::name_of(old.volume.shared_storage.as_deref());
     if let Some(wanted) = given.storage.as_ref().filter(|wanted| !old.is_diskless() && *wanted != current) {
         return Err(Refusal::invalid(format!(
             "invalid storage={wanted}: its disk is on '{current}'; use 'move' first"

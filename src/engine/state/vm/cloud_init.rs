@@ -1,8 +1,8 @@
 //! A VM's cloud-init user data, and the result that its guest reported.
 
-use super::{ActualState, ERROR_BYTES_MAX, ServiceStatus, Vm, VmTransition};
-use crate::event::truncate_message;
+use super::{ActualState, ServiceStatus, Vm, VmTransition};
 use crate::support::keyword_enum::words;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::{EventKind, OperationKind};
 use blixard_text::{Refusal, userdata};
 use blixard_util::added;

@@ -2,8 +2,8 @@
 
 use super::VmTransition;
 use crate::call::deferred::{check_no_deletion, defer, not_flushed, pending_deletion};
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
+use crate::transaction::Transaction;
 use crate::volume::named::attach::{check_volumes_deletable, delete_with_all_volumes, delete_with_volumes};
 use crate::{ActualState, EventKind, OperationKind, Vm, VmVerb};
 use blixard_text::Refusal;

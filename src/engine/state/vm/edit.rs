@@ -3,8 +3,8 @@
 //! The copy exists only during the edit, so no caller can store a stale one or forget a follow-up.
 
 use super::{VmTransition, follow_up, lifecycle};
-use crate::machine::transaction::Transaction;
 use crate::operation::migration;
+use crate::transaction::Transaction;
 use crate::{ActualState, EventKind, ObjectKind, Reply, Subject, Vm, VmId};
 use blixard_text::Refusal;
 use std::sync::Arc;

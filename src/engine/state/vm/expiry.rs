@@ -1,12 +1,11 @@
 //! `expires=`: stops and deletes a VM at its deadline. Deadlines are checked at every log entry, and a node's timer
 //! appends an entry when one is due.
 
-use super::VmTransition;
-use super::ids;
+use super::{VmTransition, ids};
 use crate::call::deferred::pending_deletion;
 use crate::clocks::Step;
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
+use crate::transaction::Transaction;
 use crate::volume::named::attach::delete_with_volumes;
 use crate::{DesiredState, OperationKind, Vm, VmSpec};
 use blixard_text::Refusal;

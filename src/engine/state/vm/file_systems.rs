@@ -1,7 +1,7 @@
 //! How full a guest's file systems are. The log gets only the changes that a user would notice.
 
 use super::VmTransition;
-use crate::event::truncate_message;
+use crate::support::message::truncate_message;
 use crate::{ActualState, EventKind, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

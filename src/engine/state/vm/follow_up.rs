@@ -2,10 +2,9 @@
 
 use super::device::plug;
 use crate::archive::emit::archive_vm_change;
-use crate::machine::transaction::Transaction;
-use crate::operation;
 use crate::scheduler::capacity::{account_for_vm, capacity_freed};
-use crate::{ActualState, Contents, ObjectKind, OperationKind, Vm, VmId};
+use crate::transaction::Transaction;
+use crate::{ActualState, Contents, ObjectKind, OperationKind, Vm, VmId, operation};
 use std::sync::Arc;
 
 /// Brings the VM's disk, devices and operations in line with the rest of it.

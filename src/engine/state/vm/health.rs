@@ -1,7 +1,7 @@
 //! The replicated health of a VM. Its node runs the checks, and reports only changes of state.
 
 use super::{STABLE_UPTIME_MS, VmTransition};
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
+use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::{ActualState, DesiredState, EventKind, HealthCheck, HealthState, OnUnhealthy, Vm, VmSpec};
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The identifiers of a VM that outlast its cluster: for backups, for firmware and for cloud-init.
 
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{State, Vm, VmId};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, hex};

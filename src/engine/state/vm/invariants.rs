@@ -1,10 +1,10 @@
 //! Invariants of VMs, their indexes and their address leases.
 
-use super::ERROR_BYTES_MAX;
 use super::affinity::AffinityGroup;
 use super::table::VmCounts;
 use crate::support::check::{Invariant, check_all};
 use crate::support::index::changed;
+use crate::support::message::ERROR_BYTES_MAX;
 use crate::volume::location::check_storage;
 use crate::volume::snapshot::snapshot_invariants;
 use crate::{ActualState, Contents, DesiredState, Node, NodeId, Operation, State, Vm, VmId, Vms};

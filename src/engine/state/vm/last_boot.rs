@@ -6,8 +6,8 @@
 use super::ServiceStatus;
 use super::boot::check_boot;
 use crate::job::spec::JobSecret;
-use crate::machine::transaction::Transaction;
 use crate::rules::Rules;
+use crate::transaction::Transaction;
 use crate::{DiskJob, Snapshot, SnapshotId, State, Vm, VmReport, VmSpec};
 use blixard_text::Refusal;
 use blixard_util::added;

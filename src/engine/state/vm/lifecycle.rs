@@ -1,9 +1,8 @@
 //! Places and starts VMs, and applies the changes of a node to its VMs.
 
-use super::VmTransition;
-use super::ids;
-use crate::machine::transaction::Transaction;
+use super::{VmTransition, ids};
 use crate::scheduler::vm_placement::{place, place_on_current_node};
+use crate::transaction::Transaction;
 use crate::volume::named;
 use crate::{EventKind, HealthState, Node, NodeId, OperationKind, Vm, VmSpec};
 use blixard_text::Refusal;

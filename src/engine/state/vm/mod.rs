@@ -55,11 +55,11 @@ mod report;
 mod restore;
 mod run;
 pub(super) mod service;
-pub mod session;
 pub(super) mod sleep;
 pub mod spec;
 pub mod ssh_keys;
 mod start_order;
+mod stored;
 pub(super) mod table;
 pub(super) mod upgrade;
 mod verbs;
@@ -71,13 +71,13 @@ pub use last_boot::LastBoot;
 pub use run::{Retries, Run};
 pub use service::ServiceStatus;
 
-use super::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use super::{
     Allocation, DiskImage, Event, EventKind, HaPolicy, History, NodeId, OperationKind, Subject, VmId, VmOperations,
     VmSpec, Volume,
 };
 use crate::backup::BackupRecord;
 use crate::support::keyword_enum::words;
+use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
@@ -97,8 +97,6 @@ pub const STABLE_UPTIME_MS: u64 = 600_000;
 /// Under `restart=always`, a power-off sooner than this after the start counts as a failure. Otherwise a guest that
 /// cannot boot would restart in a tight loop.
 pub const EARLY_POWER_OFF_MS: u64 = 10_000;
-/// The longest error message that is stored.
-pub const ERROR_BYTES_MAX: usize = 1_024;
 
 words!(
     /// The state that the user has requested.
@@ -133,7 +131,7 @@ words!(
 
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "crate::format::stored_vm::StoredVm", into = "crate::format::stored_vm::StoredVm")]
+#[serde(from = "stored::StoredVm", into = "stored::StoredVm")]
 pub struct Vm {
     pub id: VmId,
     /// Unique among VMs.

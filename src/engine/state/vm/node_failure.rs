@@ -1,12 +1,12 @@
 //! VM transitions on node failure: the host rebooted, or the node is lost, has returned, or is permanently gone.
 
-use super::{ERROR_BYTES_MAX, VmTransition};
-use crate::State;
-use crate::event::truncate_message;
-use crate::format::frozen_messages;
-use crate::machine::transaction::Moment;
+use super::VmTransition;
 use crate::operation::write::UNREPORTED;
-use crate::{ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, RestartPolicy, Vm};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Moment;
+use crate::{
+    ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, RestartPolicy, State, Vm, frozen_messages,
+};
 use blixard_util::mutants::{Mutant, injected};
 
 impl State {

@@ -1,10 +1,9 @@
 //! The transitions that follow from an agent's reports, including the restart policy.
 
 use super::{
-    EARLY_POWER_OFF_MS, ERROR_BYTES_MAX, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, ServiceStatus,
-    VmTransition,
+    EARLY_POWER_OFF_MS, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, ServiceStatus, VmTransition,
 };
-use crate::event::truncate_message;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::{ActualState, DesiredState, EventKind, RestartPolicy, Vm, VmReport};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;

@@ -1,9 +1,8 @@
 //! What a restore from a backup does to VMs.
 
-use super::ERROR_BYTES_MAX;
 use super::table::VmCounts;
-use crate::event::truncate_message;
-use crate::machine::transaction::Moment;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Moment;
 use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, Vms};
 use blixard_ipam::Ipam;
 use imbl::{OrdMap, OrdSet};

@@ -1,15 +1,14 @@
 //! The service in a container's VM: its status, its volumes and secrets, and changes of its image.
 
+use super::VmTransition;
 use super::spec::Mount;
-use super::{ERROR_BYTES_MAX, VmTransition};
 use crate::backup::RESTORED_CONTAINER;
-use crate::event::truncate_message;
-use crate::image::ContainerInfo;
 use crate::job::spec::JobSecret;
-use crate::machine::transaction::Transaction;
 use crate::operation::Work;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::volume::named::attach::attach;
-use crate::{ActualState, EventKind, HealthCheck, Image, NamedVolume, State, Vm, VmSpec};
+use crate::{ActualState, ContainerInfo, EventKind, HealthCheck, Image, NamedVolume, State, Vm, VmSpec};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;

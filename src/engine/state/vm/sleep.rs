@@ -6,14 +6,13 @@
 //! ```
 
 use super::change::check_quota;
-use super::{CloudInitStatus, ERROR_BYTES_MAX, VmTransition};
-use crate::VmId;
-use crate::event::truncate_message;
-use crate::machine::transaction::Transaction;
+use super::{CloudInitStatus, VmTransition};
 use crate::network::Protocol;
 use crate::scheduler::vm_placement::{VmPlacement, place, place_on_current_node};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
 use crate::volume::snapshot;
-use crate::{ActualState, DesiredState, EventKind, Feature, HaPolicy, Reply, State, Vm};
+use crate::{ActualState, DesiredState, EventKind, Feature, HaPolicy, Reply, State, Vm, VmId};
 use blixard_text::Refusal;
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Changes of `ssh-key=` after the first boot, which cloud-init ignores. The VM's node makes them in the guest, and
 //! repeats them at every boot, because a revert may have undone them.
 
-use super::{ERROR_BYTES_MAX, VmTransition};
-use crate::event::truncate_message;
+use super::VmTransition;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::{ActualState, EventKind, Vm};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

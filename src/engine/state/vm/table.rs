@@ -3,9 +3,9 @@
 use super::WaitKey;
 use super::affinity::AffinityGroup;
 use super::device::Mac;
-use crate::format::stored::stored_as;
-use crate::machine::context::Context;
 use crate::support::index::{Counts, Sums, differences, update_index};
+use crate::support::sub_state::stored_as;
+use crate::transaction::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::volume::snapshot::Template;
 use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Vm, VmId};

@@ -1,9 +1,7 @@
 //! Converts the VMs of a cluster that gets the rules for volumes.
 
-use super::VmTransition;
-use super::follow_up;
-use super::ids;
-use crate::machine::transaction::Transaction;
+use super::{VmTransition, follow_up, ids};
+use crate::transaction::Transaction;
 use crate::{Contents, DiskWriteStatus, ObjectKind, OperationKind, Vm};
 
 pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {

@@ -5,12 +5,13 @@
 //! A disk on shared storage is never copied. The VM's node is the only one that may write it, so such a VM keeps a node
 //! even while it is stopped.
 
-use crate::event::truncate_message;
 use crate::operation::admit::holder;
 use crate::operation::write::UNREPORTED;
-use crate::storage::is_ceph;
-use crate::vm::{ERROR_BYTES_MAX, VmTransition};
-use crate::{ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, State, Vm, VmSpec, Work};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::volume::storage_id::is_ceph;
+use crate::{
+    ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, State, Vm, VmSpec, VmTransition, Work,
+};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

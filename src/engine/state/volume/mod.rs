@@ -16,6 +16,7 @@ pub(crate) mod location;
 pub mod named;
 pub(crate) mod search;
 pub mod snapshot;
+pub(crate) mod storage_id;
 
 pub use deleted::DeletedVolumes;
 pub use disk::{Disk, DiskKey, PendingWrite};

@@ -6,11 +6,9 @@
 use super::named::Layer;
 use super::snapshot::FoundSnapshot;
 use super::{Contents, DiskId};
-use crate::VmId;
-use crate::machine::transaction::{Moment, Transaction};
 use crate::scheduler::capacity::capacity_freed;
-use crate::vm::VmTransition;
-use crate::{ActualState, EventKind, Node, NodeId, Reply, State, Vm, VmSpec};
+use crate::transaction::{Moment, Transaction};
+use crate::{ActualState, EventKind, Node, NodeId, Reply, State, Vm, VmId, VmSpec, VmTransition};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

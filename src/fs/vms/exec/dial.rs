@@ -3,10 +3,9 @@
 use super::request::{ExecRequest, InputMode, LINGER_DEFAULT, parse_input_mode, parse_line, parse_linger};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::Vm;
-use blixard_engine_state::vm::session::Session;
+use blixard_engine_state::archive::session::Session;
 use blixard_guest::Feature;
-use blixard_guest::session::SHARE_SERVICE;
-use blixard_guest::session::{EXPORTFS_SERVICE, SessionSpec, dial_argv};
+use blixard_guest::session::{EXPORTFS_SERVICE, SHARE_SERVICE, SessionSpec, dial_argv};
 use blixard_text::{Refusal, attrs};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;

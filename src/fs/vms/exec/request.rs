@@ -1,6 +1,6 @@
 //! The line that `vms/ID/exec/new` accepts.
 
-use blixard_engine_state::vm::session::Session;
+use blixard_engine_state::archive::session::Session;
 use blixard_guest::Feature;
 use blixard_guest::session::SessionSpec;
 use blixard_text::attrs::{self, shown};

@@ -2,8 +2,8 @@
 //! indexes, and a snapshot has the same bytes.
 
 use super::stub::EvictedJob;
-use crate::format::encoding::append;
 use crate::support::index::{differences, update_index};
+use crate::support::positional::append;
 use crate::{JobId, JobState, NodeId, VmId};
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};

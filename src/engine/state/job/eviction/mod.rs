@@ -14,7 +14,7 @@ pub use lookup::JobSummary;
 pub use stub::EvictedJob;
 
 use super::quota::JobQuotaUsage;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{ArchiveRecord, EventKind, Job, JobId, JobInput, Jobs, State, Subject};
 
 /// The most jobs that one entry evicts, besides as many as it has changed in bulk.

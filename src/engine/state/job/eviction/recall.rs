@@ -4,7 +4,7 @@
 //! If a job is evicted or changes in between, the entry is refused with EAGAIN and the submitter starts over.
 
 use super::stub::EvictedJob;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{ArchiveRecord, Command, History, Job, JobExit, JobId, JobInput, JobSpec, JobStopReason, Jobs, Reply};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

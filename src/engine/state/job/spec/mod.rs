@@ -10,14 +10,12 @@ mod tests;
 pub use process::ProcessSpec;
 pub use secrets::JobSecret;
 
-use super::schedule::JobSchedule;
-use crate::TreeAccess;
 use crate::attr_table::{Table, spec_struct};
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
+use crate::schedule::JobSchedule;
 use crate::support::keyword_enum::words;
-use crate::support::rare::Rare;
-use crate::support::rare::shared_default;
-use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, VmId};
+use crate::support::rare::{Rare, shared_default};
+use crate::{ENTRY_FORMAT_MIN, Isolation, JobId, TreeAccess, VmId};
 use arcstr::ArcStr;
 use blixard_text::Refusal;
 use blixard_text::host::HostPattern;

@@ -1,7 +1,7 @@
 //! Tests that derive from the table of job attributes.
 
 use super::*;
-use crate::job::schedule::{MissedPolicy, OverlapPolicy};
+use crate::schedule::{MissedPolicy, OverlapPolicy};
 use blixard_text::attrs::parse_line;
 
 const TABLE: Table<JobSpec, JobRequest> = JobSpec::ATTRIBUTES;

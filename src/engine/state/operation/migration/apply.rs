@@ -1,16 +1,14 @@
 //! Starts, decides and cancels live migrations.
 
-use crate::VmId;
-use crate::machine::transaction::Transaction;
 use crate::operation::admit;
 use crate::operation::admit::{check_cancellable, check_present};
 use crate::scheduler::vm_placement::{place_migration, place_stopped};
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::ids;
 use crate::volume::named::attach::migrated;
 use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
-    OperationKind, State, Vm, Work,
+    OperationKind, State, Vm, VmId, VmTransition, Work,
 };
 use blixard_text::{Refusal, name, size};
 use blixard_util::mutants::{Mutant, injected};

@@ -11,9 +11,8 @@
 
 pub(crate) mod apply;
 
-use crate::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::support::keyword_enum::words;
-use crate::vm::ERROR_BYTES_MAX;
+use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::{EventKind, NodeId, OperationKind, Vm, VmSpec};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::plug::drop_plugs;
 use super::{Mac, PlugPhase, Plugged};
 use crate::attr_table::syntax::{Syntax, parse_address};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::vm::spec::BANDWIDTH;
 use crate::{ObjectKind, Vm, VmSpec};
 use blixard_text::attrs::shown;

@@ -9,10 +9,10 @@
 //! swapped reads the wrong disk.
 
 use super::{ATTACHED_VOLUMES_MAX, VmNic};
-use crate::event::truncate_message;
-use crate::machine::transaction::Transaction;
 use crate::operation::admit;
-use crate::vm::{ERROR_BYTES_MAX, VmTransition};
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::Transaction;
+use crate::vm::VmTransition;
 use crate::{ActualState, EventKind, ObjectKind, OperationKind, State, Vm, VolumeId, Work};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The verbs that change a VM's devices, whether it is running or not.
 
 use super::{DeviceKind, FIRST_NIC, NicSpec};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::change::set_vm;
 use crate::volume::named::attach::{attach, detach};

@@ -11,23 +11,22 @@ use super::{
     IOPS, MAX_LOSS_MS, MEMORY_BYTES, Os, RESTORE_AFTER_MS, RestartPolicy, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP,
     SpecChanges, UNIT_BYTES, VmSpec,
 };
-use crate::TreeAccess;
-use crate::attr_table::syntax::Repeated;
-use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size, YesNo};
+use crate::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Repeated, Size, YesNo};
 use crate::attr_table::{Attribute, Given, Heir, Optional, OrEmpty, Storage, bind, row};
 use crate::hostdev::VM_HOSTDEVS_MAX;
 use crate::job::spec::process::{DIRECTORY, Line, USER, Words};
 use crate::job::spec::secrets::SecretList;
 use crate::job::spec::syntax::Environment;
+use crate::labels::{Label, Labels};
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
     RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS,
     RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::user::names::UserNames;
-use crate::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
+use crate::vm::constraints::{PRIORITY_MAX, PlacementPolicy};
 use crate::vm::device::{ATTACHED_VOLUMES_MAX, BootOrder, DiskBus, Display, FURTHER_NICS_MAX, NicModel};
-use crate::{DEFAULT_POOL, Firmware, OnUnhealthy};
+use crate::{DEFAULT_POOL, Firmware, OnUnhealthy, TreeAccess};
 
 /// These run beside their source. A restored VM usually takes its place.
 const SECOND_VMS: &[Heir] = &[Heir::Clone, Heir::Fork, Heir::Trial];

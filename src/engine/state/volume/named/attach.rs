@@ -3,12 +3,12 @@
 use super::placement::check_fits;
 use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, check_serial};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::device::{PlugPhase, Plugged};
 use crate::volume::snapshot::CHAIN_MAX;
 use crate::{
     AccessTarget, Contents, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmSpec,
+    VmTransition,
 };
 use blixard_text::{Code, Refusal};
 

@@ -6,10 +6,10 @@ use super::settle::store_volume;
 use super::{
     Layer, NamedVolume, SERIAL_BYTES_MAX, VolumeChanges, VolumeOrigin, VolumeSettings, VolumeTask, check_serial,
 };
-use crate::machine::transaction::Transaction;
-use crate::storage::is_ceph;
+use crate::transaction::Transaction;
 use crate::vm::device::Plugged;
 use crate::vm::spec::UNIT_BYTES;
+use crate::volume::storage_id::is_ceph;
 use crate::{
     AccessTarget, Contents, DiskFormat, DiskId, EventKind, Node, NodeId, OperationKind, Permission, Reply, SnapshotId,
     State, Vm, VmId, VolumeId,

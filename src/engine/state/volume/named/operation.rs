@@ -2,7 +2,7 @@
 
 use super::NamedVolume;
 use super::settle::store_volume;
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::{OperationId, Reply};
 use blixard_text::Refusal;
 

@@ -2,9 +2,8 @@
 
 use super::settle::store_volume;
 use super::{Layer, NamedVolume, VolumeTask, VolumeWork};
-use crate::event::truncate_message;
-use crate::machine::transaction::{Moment, Transaction};
-use crate::vm::ERROR_BYTES_MAX;
+use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
+use crate::transaction::{Moment, Transaction};
 use crate::volume::Search;
 use crate::{
     Contents, DiskWriteStatus, EventKind, FoundSnapshot, FoundVolume, NodeId, Reply, SnapshotId, State, VolumeId,

@@ -4,10 +4,9 @@ use super::attach::check_volume_failover;
 use super::placement::roomiest;
 use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, VolumeChanges, VolumeOrigin, VolumeState, apply, create};
-use crate::machine::transaction::Transaction;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::device::Plugged;
-use crate::{AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VolumeId};
+use crate::{AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VmTransition, VolumeId};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 

@@ -4,14 +4,13 @@
 use super::placement::{free_local_bytes, roomiest};
 use super::{Layer, NamedVolume, VolumeState, VolumeTask};
 use crate::backup::owners::record_new_owner;
-use crate::machine::transaction::Transaction;
 use crate::scheduler::capacity::capacity_freed;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::device::PlugPhase;
 use crate::vm::follow_up;
 use crate::{
     ActualState, Contents, DiskJob, DiskWriteStatus, EventKind, Node, NodeId, ObjectKind, OperationId, OperationKind,
-    State, Subject, Vm, VmId,
+    State, Subject, Vm, VmId, VmTransition,
 };
 use std::sync::Arc;
 

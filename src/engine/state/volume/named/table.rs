@@ -1,9 +1,9 @@
 //! The named volumes of the cluster and their indexes.
 
 use super::{Layer, NamedVolume};
-use crate::machine::transaction::Moment;
 use crate::operation::Operations;
 use crate::support::index::{Counts, Sums, differences, update_index};
+use crate::transaction::Moment;
 use crate::user::usage::UsageByOwner;
 use crate::vm::device::PlugPhase;
 use crate::volume::deleted::TOMBSTONES_MAX;

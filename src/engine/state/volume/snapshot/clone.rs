@@ -2,9 +2,9 @@
 
 use super::verbs::take_temporary;
 use crate::attr_table::Heir;
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
+use crate::transaction::Transaction;
 use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::service::with_permitted_secrets;
 use crate::volume::location::check_storage;

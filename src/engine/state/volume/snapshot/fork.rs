@@ -4,13 +4,12 @@ use super::clone::{draft, spec_of_copy};
 use super::{Resume, ResumeCause, SavedMemory};
 use crate::attr_table::Heir;
 use crate::family::inherit;
-use crate::machine::transaction::Transaction;
 use crate::network::named_hosts::drop_revoked_secrets;
 use crate::scheduler::vm_placement::{place, spare_memory};
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::{
     AccessTarget, Allocation, DesiredState, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
-    SnapshotPhase, SpecChanges, Vm, VmId, VmSpec,
+    SnapshotPhase, SpecChanges, Vm, VmId, VmSpec, VmTransition,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;

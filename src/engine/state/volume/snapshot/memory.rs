@@ -7,12 +7,12 @@
 //! The guest's CPUs run only after `Started` is in the log, so no crash can load the memory over newer disks.
 
 use super::verbs::{begin, take};
-use crate::machine::transaction::Transaction;
 use crate::rules::Rules;
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::vm::device::{Plug, VmNic};
 use crate::{
     ActualState, DesiredState, DiskJob, EventKind, SnapshotId, SnapshotOrigin, VirtualHardware, Vm, VmId, VmSpec,
+    VmTransition,
 };
 use blixard_text::Refusal;
 use blixard_util::added;

@@ -1,7 +1,7 @@
 //! Makes the records of snapshots match the files, which may be newer than a log that was restored from a backup.
 
 use super::{CHAIN_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
-use crate::machine::transaction::Moment;
+use crate::transaction::Moment;
 use crate::{SnapshotId, Volume};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};

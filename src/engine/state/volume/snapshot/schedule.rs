@@ -6,10 +6,9 @@
 use super::verbs::take;
 use super::{SnapshotOrigin, SnapshotPhase};
 use crate::clocks::WallClock;
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::check_not_read;
-use crate::vm::VmTransition;
-use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec};
+use crate::transaction::Transaction;
+use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec, VmTransition};
 use blixard_text::{Refusal, duration};
 
 /// The default of `snapshot-keep=`.

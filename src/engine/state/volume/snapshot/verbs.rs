@@ -1,11 +1,12 @@
 //! The verbs that take, revert to and remove snapshots.
 
 use super::{CHAIN_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
-use crate::machine::transaction::Transaction;
 use crate::operation::admit::{admit, check_not_read};
-use crate::vm::VmTransition;
+use crate::transaction::Transaction;
 use crate::volume::named::attach::prepare_snapshot;
-use crate::{ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, Work};
+use crate::{
+    ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, VmTransition, Work,
+};
 use blixard_text::{Refusal, name};
 
 /// Starts to take a snapshot. The caller checks the quota.

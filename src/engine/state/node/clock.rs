@@ -1,10 +1,10 @@
 //! Moves deadlines and schedules when the clocks have stepped.
 
-use super::ClockReport;
+use crate::clocks::ClockReport;
 use crate::job::clock_step::{postpone_jobs, rebase_schedules};
-use crate::machine::transaction::Transaction;
+use crate::transaction::Transaction;
 use crate::vm::expiry::postpone_expiries;
-use crate::{NodeId, ObjectKind, Reply, State};
+use crate::{NodeId, ObjectKind, Reply};
 use blixard_util::clock::FORWARD_STEP_MAX_MS;
 
 /// A smaller correction of the wall time must not repeat a run.
@@ -12,7 +12,7 @@ const REWIND_MS_MIN: u64 = 60_000;
 
 /// Without this, a VM that got `expires=1h` while the time was held back would be deleted within minutes.
 pub(crate) fn follow_step(tx: &mut Transaction<'_>) {
-    if let Some(step) = tx.state.clocks.step.take() {
+    if let Some(step) = tx.state.clocks.take_step() {
         postpone_expiries(tx, step);
         postpone_jobs(tx, step);
         tx.state.operations.postpone_deadlines(step.by_ms);
@@ -21,13 +21,7 @@ pub(crate) fn follow_step(tx: &mut Transaction<'_>) {
 
 pub(crate) fn report_clock(tx: &mut Transaction<'_>, node: NodeId, report: ClockReport) -> Reply {
     let old_ms = tx.state.wall_ms();
-    let State { clocks, nodes, .. } = &mut *tx.state;
-    if report == ClockReport::default() {
-        clocks.reports.remove(&node);
-    } else {
-        clocks.reports.insert(node, report);
-    }
-    clocks.wall = nodes.median_of_voters(|voter| Some(clocks.report_of(voter).wall));
+    tx.state.clocks.record(&tx.state.nodes, node, report);
 
     let new_ms = tx.state.wall_ms();
     let has_gone_back = old_ms.saturating_sub(new_ms) >= REWIND_MS_MIN;

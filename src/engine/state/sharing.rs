@@ -1,12 +1,10 @@
 //! `users=`: it shares a VM, and restricts a pool or an image.
 
-use super::ANONYMOUS_USER;
 use crate::hostdev::assign::check_hostdevs;
 use crate::image::apply::set_image_users;
-use crate::machine::transaction::Transaction;
 use crate::network::apply::set_pool;
-use crate::vm::VmTransition;
-use crate::{AccessTarget, EventKind, Permission, Vm, VmSpec};
+use crate::transaction::Transaction;
+use crate::{ANONYMOUS_USER, AccessTarget, EventKind, Permission, Vm, VmSpec, VmTransition};
 use blixard_ipam::PoolSettings;
 use blixard_text::Refusal;
 use std::sync::Arc;

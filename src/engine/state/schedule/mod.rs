@@ -1,15 +1,17 @@
-//! Job schedules: `at=` a time, `every=` an interval or a cron expression, and the policy for missed runs.
+//! Schedules of jobs and plans: `at=` a time, `every=` an interval or a cron expression, and missed runs.
 //!
 //! Times are wall time, in milliseconds since the Unix epoch. The submitter computes due times and puts them in the
-//! log; [`super::cron`] explains why. `at=` alone fires once. `every=10m` first fires after ten minutes, or at `at=`,
+//! log; [`cron`] explains why. `at=` alone fires once. `every=10m` first fires after ten minutes, or at `at=`,
 //! and then every ten minutes from that point, however late a run was. With a cron expression, `at=` is the earliest
 //! time at which it may fire.
 
-use super::cron::{Cron, HORIZON_YEARS};
+pub mod cron;
+
 use crate::support::keyword_enum::words;
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, duration, time};
 use blixard_util::mutants::{Mutant, injected};
+use cron::{Cron, HORIZON_YEARS};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

@@ -1,9 +1,10 @@
 //! The argument of handlers that touch several entities, and their permission checks.
 
-use crate::Guest;
-use crate::machine::context::Context;
+pub(crate) mod context;
+
 use crate::rules::Rules;
-use crate::{ANONYMOUS_USER, AccessTarget, Permission, Principal, State};
+use crate::transaction::context::Context;
+use crate::{ANONYMOUS_USER, AccessTarget, Guest, Permission, Principal, State};
 use blixard_text::Refusal;
 use blixard_text::attrs::shown;
 use blixard_util::clock::HybridTime;
