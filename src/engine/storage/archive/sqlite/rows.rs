@@ -181,10 +181,15 @@ fn insert_event(db: &Connection, values: &[&dyn ToSql], actor: Option<&str>) -> 
         let sql = "INSERT INTO events (seq, time, user, object, name, event, message) VALUES (?, ?, ?, ?, ?, ?, ?)";
         return execute(db, sql, values);
     }
-    if !db.column_exists(None, "events", "actor")? {
+    let (sql, values) = ("INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?)", [values, params![actor]].concat());
+    let inserted = execute(db, sql, &*values);
+    // Asking for the column costs more than the insert, so only a failure asks. One that has ended the transaction,
+    // such as a full disk, has another cause.
+    if inserted.is_err() && !db.is_autocommit() && !db.column_exists(None, "events", "actor")? {
         db.execute_batch(ADD_ACTOR)?;
+        return execute(db, sql, &*values);
     }
-    execute(db, "INSERT INTO events VALUES (?, ?, ?, ?, ?, ?, ?, ?)", &*[values, params![actor]].concat())
+    inserted
 }
 
 /// Deletes the rows that ended before a time. A VM that is still running has no end, so its row stays.
