@@ -76,10 +76,15 @@ impl State {
         if let Err(refusal) = next.admit(entry) {
             return (next, Effects::refused(refusal));
         }
-        let mut after = next.clone();
-        match run_entry(&mut after, entry) {
-            Ok(effects) => (after, effects),
-            Err(refusal) => (next, Effects::refused(refusal)),
+        match run_entry(&mut next, entry) {
+            Ok(effects) => (next, effects),
+            Err(refusal) => {
+                // Most entries are accepted, so a refusal repeats the admission instead of every entry keeping a copy.
+                let mut admitted = State { seq, ..self.clone() };
+                let readmitted = admitted.admit(entry);
+                debug_assert!(readmitted.is_ok(), "{readmitted:?}");
+                (admitted, Effects::refused(refusal))
+            }
         }
     }
 
