@@ -17,7 +17,7 @@ use blixard_util::no_size_hints::NoSizeHints;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
 /// The newest entry format, which is also the highest rules number that this release supports.
 pub const ENTRY_FORMAT: u8 = RULES_SWEEPS;
@@ -30,6 +30,8 @@ pub const STATE_FORMAT_MIN: u8 = 22;
 
 /// The initial buffer size for an entry: few need more.
 const ENTRY_BYTES_TYPICAL: usize = 256;
+/// Large enough to spare most dynamic calls, and small enough to allocate for each entry.
+const WRITE_BUFFER_BYTES: usize = 1_024;
 const HASH_BYTES: usize = 32;
 
 /// Why stored bytes could not be decoded.
@@ -69,14 +71,18 @@ impl Encoding {
         if format == STATE_FORMAT_MIN { Encoding::Positional } else { Encoding::Named }
     }
 
-    fn write(self, value: &impl Serialize, into: impl Write) -> io::Result<()> {
+    /// Serde emits its code for the whole state once per type of writer, so there is only one.
+    fn write(self, value: &impl Serialize, into: &mut dyn Write) -> io::Result<()> {
+        let mut buffered = BufWriter::with_capacity(WRITE_BUFFER_BYTES, into);
         match self {
-            Encoding::Positional => postcard::to_io(value, into).map(drop).map_err(io::Error::other),
+            Encoding::Positional => postcard::to_io(value, &mut buffered).map(drop).map_err(io::Error::other)?,
             Encoding::Named => {
-                let mut serializer = rmp_serde::Serializer::new(into).with_struct_map().with_human_readable();
-                value.serialize(&mut serializer).map_err(io::Error::other)
+                let mut serializer = rmp_serde::Serializer::new(&mut buffered).with_struct_map().with_human_readable();
+                value.serialize(&mut serializer).map_err(io::Error::other)?;
             }
         }
+        // Unlike a flush, this does not end a block of a compressor.
+        buffered.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
     }
 
     fn append(self, mut bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
