@@ -1,7 +1,7 @@
 //! The client of a `call` file: one write, and its outcome.
 
 use crate::file::{File, LineReader, terminated};
-use crate::{Cluster, Code, Error, older};
+use crate::{Cluster, Code, Error, Vm, older};
 use blixard_api::call::{Line, Outcome};
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
@@ -27,19 +27,15 @@ enum Source {
 
 impl Call {
     pub(crate) async fn start(cluster: &Cluster, directory: &str, lines: &str) -> Result<Call, Error> {
-        let text = terminated(lines);
         let file = match File::open(cluster, &format!("{directory}/call"), open::READ_WRITE).await {
             // The node is older, an upgrade is unfinished, or this kind has no verb that takes time.
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Unsupported)) => {
-                let older::Accepted { created, reply } = older::call(cluster, directory, &text).await?;
+                let older::Accepted { created, reply } = older::call(cluster, directory, &terminated(lines)).await?;
                 return Ok(Call { source: Source::Older(reply), created, warnings: Vec::new() });
             }
             opened => opened?,
         };
-        if let Err(error) = file.raw.write(0, text.as_bytes()).await {
-            return Err(refusal(&file, error).await);
-        }
-        Ok(Call { source: Source::File(Box::new(LineReader::new(file))), created: Vec::new(), warnings: Vec::new() })
+        CallFile(file).write(lines).await
     }
 
     /// Waits until this call's own work has taken effect. After a timeout, it can be called again.
@@ -113,6 +109,26 @@ impl Call {
 impl fmt::Debug for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call").field("created", &self.created).field("warnings", &self.warnings).finish_non_exhaustive()
+    }
+}
+
+/// An open `call` file. Its refusal never comes from `err`, so many can be written at once.
+pub struct CallFile(File);
+
+impl CallFile {
+    /// None after any failure. [`Vm::call`] then finds the reason, or does without the file.
+    pub async fn open(vm: &Vm) -> Option<CallFile> {
+        let path = format!("{}/call", vm.directory().ok()?);
+        File::open(&vm.cluster, &path, open::READ_WRITE).await.ok().map(CallFile)
+    }
+
+    /// Sends lines in the syntax of `ctl`. The first poll sends them, unless the connection is out of tags.
+    pub async fn write(self, lines: &str) -> Result<Call, Error> {
+        let CallFile(file) = self;
+        if let Err(error) = file.raw.write(0, terminated(lines).as_bytes()).await {
+            return Err(refusal(&file, error).await);
+        }
+        Ok(Call { source: Source::File(Box::new(LineReader::new(file))), created: Vec::new(), warnings: Vec::new() })
     }
 }
 

@@ -41,7 +41,7 @@ pub use vm::Vm;
 
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::call::{line, quote_attribute};
+    pub use crate::call::{CallFile, line, quote_attribute};
     pub use crate::guest::session::{Session, SessionFile, attribute};
     pub use crate::guest::{DOWNLOAD_SCRIPT, UPLOAD_SCRIPT, script_path};
     pub use crate::older::clock_warning;

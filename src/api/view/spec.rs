@@ -58,6 +58,11 @@ impl VmSpec {
         items(&self.0, "users").filter_map(Value::as_str).collect()
     }
 
+    /// The names of the VMs that its start waits for.
+    pub fn after(&self) -> Vec<&str> {
+        items(&self.0, "after").filter_map(Value::as_str).collect()
+    }
+
     /// Each `VOLUME:/PATH[:ro]` of a container.
     pub fn mounts(&self) -> Vec<&str> {
         items(&self.0, "mounts").filter_map(Value::as_str).collect()

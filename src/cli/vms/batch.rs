@@ -1,16 +1,18 @@
 //! One verb for any number of VMs. All get it before the first is awaited, so that they work at once.
 
+use super::pipeline::{IN_FLIGHT_MAX, Pipeline, Reply, Target};
 use blixard_client::{Call, Error, Vm};
 use futures::{Stream, StreamExt, stream};
 use std::hash::{BuildHasher, RandomState};
 
 /// The calls that are open at a time. A user's quota of open files is shared by all of that user's commands.
 const OPEN_CALLS_MAX: usize = 256;
+/// The first calls stay open until their outcome. They leave room for the verbs in flight.
+const KEPT_OPEN_MAX: usize = OPEN_CALLS_MAX - IN_FLIGHT_MAX;
 
 pub(super) struct Batch {
-    line: String,
-    /// The last `id=`. They count up from a random number.
-    key: u64,
+    pipeline: Pipeline,
+    replies_seen: usize,
     accepted: Vec<(Vm, Pending)>,
 }
 
@@ -21,22 +23,29 @@ enum Pending {
 }
 
 impl Batch {
-    pub(super) fn new(line: &str) -> Batch {
-        Batch { line: line.to_owned(), key: RandomState::new().hash_one(line), accepted: Vec::new() }
+    pub(super) fn new(line: &str, targets: Vec<Target>) -> Batch {
+        let first_key = RandomState::new().hash_one(line);
+        let lines = targets.into_iter().enumerate().map(|(index, target)| {
+            if index < KEPT_OPEN_MAX {
+                return (target, line.to_owned());
+            }
+            (target, format!("{line} id=batch-{:016x}", first_key.wrapping_add(index as u64)))
+        });
+        Batch { pipeline: Pipeline::new(lines), replies_seen: 0, accepted: Vec::new() }
     }
 
-    pub(super) async fn send(&mut self, vm: Vm) -> Result<(), Error> {
-        let pending = if self.accepted.len() < OPEN_CALLS_MAX {
-            Pending::Open(vm.call(&self.line).await?)
-        } else {
-            // A write that has timed out may have used its key.
-            self.key = self.key.wrapping_add(1);
-            let line = format!("{} id=batch-{:016x}", self.line, self.key);
-            vm.call(&line).await?;
-            Pending::Closed(line)
+    /// Whether the next VM has accepted the verb. None after the last.
+    pub(super) async fn next_reply(&mut self) -> Option<Result<(), Error>> {
+        let Reply { vm, line, call } = self.pipeline.next().await?;
+        let stays_open = self.replies_seen < KEPT_OPEN_MAX;
+        self.replies_seen += 1;
+        let pending = match call {
+            Ok(call) if stays_open => Pending::Open(call),
+            Ok(_) => Pending::Closed(line),
+            Err(error) => return Some(Err(error)),
         };
         self.accepted.push((vm, pending));
-        Ok(())
+        Some(Ok(()))
     }
 
     /// Those that have accepted the verb.

@@ -20,19 +20,19 @@ impl Group {
         self.all || !self.tag.is_empty()
     }
 
-    /// The names or numbers of the group's VMs to which a command applies.
-    pub(crate) async fn select(
+    /// Maps the group's VMs. `pick` returns None for one to which the command does not apply.
+    pub(crate) async fn select<T>(
         &self,
         client: &Cluster,
-        applies: impl Fn(&view::Vm) -> bool,
-    ) -> Result<Vec<String>, Failure> {
+        pick: impl Fn(&view::Vm) -> Option<T>,
+    ) -> Result<Vec<T>, Failure> {
         if !self.is_given() {
             return Ok(Vec::new());
         }
         let me = client.me().await?;
         let is_member =
             |vm: &view::Vm| is_usable(vm, &me) && self.tag.iter().all(|tag| vm.spec.tags().contains(&tag.as_str()));
-        let tagged = client.filter_map("vms", |vm| is_member(&vm).then(|| applies(&vm).then(|| vm.label()))).await?;
+        let tagged = client.filter_map("vms", |vm| is_member(&vm).then(|| pick(&vm))).await?;
         if tagged.is_empty() && !self.tag.is_empty() {
             return Err(Failure::Vm(format!("none of your VMs has tags={}; see 'blixard list'", self.tag.join(","))));
         }

@@ -4,12 +4,11 @@ use super::batch::Batch;
 use super::children::Children;
 use super::describe;
 use super::group::Group;
+use super::pipeline::{Pipeline, Reply, Target};
 use super::wait::{self, Deadline};
 use crate::local_files;
 use crate::objects::read::read_one;
-use crate::objects::write::{
-    NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, for_each, split_operands, verb_line,
-};
+use crate::objects::write::{NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, split_operands, verb_line};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::env_file;
@@ -76,17 +75,26 @@ impl Set {
         }
         let line = verb_line("set", &attrs);
         let sets_keys = attrs.iter().any(|word| word.starts_with("ssh-key"));
-        let set = async |status: &view::Vm| {
-            let vm = client.vm(status.id);
-            let limit = if sets_keys || status.state == VmState::Asleep { GUEST_TIMEOUT } else { SET_TIMEOUT };
-            wait::outcome(&vm, &mut vm.call(&line).await?, Deadline::after(Some(limit))).await
-        };
         let vms = select(client, names, &self.group).await?;
         if !self.yes && is_interactive() {
             vms.iter().try_for_each(|vm| confirm_dropped_mounts(vm, &attrs))?;
         }
-        Ok(for_each(&vms, set).await)
+        let mut pipeline = Pipeline::new(vms.iter().map(|vm| (Target::new(client.vm(vm.id), vm), line.clone())));
+        let mut exit_code = ExitCode::SUCCESS;
+        for status in &vms {
+            let Some(reply) = pipeline.next().await else { break };
+            let limit = if sets_keys || status.state == VmState::Asleep { GUEST_TIMEOUT } else { SET_TIMEOUT };
+            if let Err(failure) = await_change(reply, limit).await {
+                print_error(failure);
+                exit_code = ExitCode::FAILURE;
+            }
+        }
+        Ok(exit_code)
     }
+}
+
+async fn await_change(reply: Reply, limit: Duration) -> Result<(), Failure> {
+    wait::outcome(&reply.vm, &mut reply.call?, Deadline::after(Some(limit))).await
 }
 
 /// The service would start on an empty directory.
@@ -125,12 +133,19 @@ impl Delete {
     async fn delete(&self, client: &Cluster, families: &[(&view::Vm, Children)]) -> ExitCode {
         let force = if self.force { " force=yes" } else { "" };
         let volumes = if self.volumes { " volumes=yes" } else { "" };
-        let mut batch = Batch::new(&format!("delete{force}{volumes}"));
+        let mut targets = Vec::new();
+        for (vm, children) in families {
+            let mut target = Target::new(client.vm(vm.id), vm);
+            target.related.extend(children.vms.iter().map(view::Vm::label));
+            targets.push(target);
+        }
+        let mut batch = Batch::new(&format!("delete{force}{volumes}"), targets);
         let mut accepted = Vec::new();
-        for family @ (vm, _) in families {
-            match batch.send(client.vm(vm.id)).await {
-                Ok(()) => accepted.push(family),
-                Err(error) => print_error(Failure::from(error)),
+        for family in families {
+            match batch.next_reply().await {
+                Some(Ok(())) => accepted.push(family),
+                Some(Err(error)) => print_error(Failure::from(error)),
+                None => break,
             }
         }
         let deadline = Deadline::after(families.iter().map(|(vm, _)| deletion_timeout(vm)).max());
@@ -191,7 +206,7 @@ async fn report_deletion(client: &Cluster, vm: &view::Vm, children: &Children) {
 async fn select(client: &Cluster, names: &[String], group: &Group) -> Result<Vec<view::Vm>, Failure> {
     let names = match (names, group.is_given()) {
         ([], false) => return Err(NO_NAME),
-        ([], true) => &group.select(client, |_| true).await?,
+        ([], true) => &group.select(client, |vm| Some(vm.label())).await?,
         (_, false) => names,
         (_, true) => return Err(Failure::InvalidArguments("give either names, or --all or --tag")),
     };

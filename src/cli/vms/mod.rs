@@ -12,6 +12,7 @@ mod list;
 pub(super) mod logs;
 mod manage;
 mod migrate;
+mod pipeline;
 mod power;
 mod snapshot;
 pub(super) mod temporary;

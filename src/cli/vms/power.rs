@@ -2,6 +2,7 @@
 
 use super::batch::Batch;
 use super::group::Group;
+use super::pipeline::{Pipeline, Target};
 use super::wait::{self, Deadline};
 use super::{parse_duration, print_duration};
 use blixard_client::view::{self, VmState};
@@ -78,13 +79,22 @@ pub(super) async fn run(client: &Cluster, line: &str, targets: &Targets, goal: G
         print_error(failure);
         exit_code = ExitCode::FAILURE;
     };
-    let selected = targets.group.select(client, |vm| applies(line, &vm.state)).await?;
+    let mut all = Target::named(client, &targets.vms).await;
+    let pick = |vm: &view::Vm| applies(line, &vm.state).then(|| Target::new(client.vm(vm.label()), vm));
+    all.extend(targets.group.select(client, pick).await?);
+    if targets.no_wait {
+        let mut pipeline = Pipeline::new(all.into_iter().map(|target| (target, line.to_owned())));
+        while let Some(reply) = pipeline.next().await {
+            if let Err(error) = reply.call {
+                fail(error.into());
+            }
+        }
+        return Ok(exit_code);
+    }
     let deadline = Deadline::after(targets.timeout);
-    let mut batch = Batch::new(line);
-    for name in targets.vms.iter().chain(&selected) {
-        let vm = client.vm(name);
-        let sent = if targets.no_wait { vm.call(line).await.map(drop) } else { batch.send(vm).await };
-        if let Err(error) = sent {
+    let mut batch = Batch::new(line, all);
+    while let Some(reply) = batch.next_reply().await {
+        if let Err(error) = reply {
             fail(error.into());
         }
     }

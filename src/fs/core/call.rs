@@ -12,6 +12,7 @@ use blixard_text::attrs::AttrLine;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
+use tokio::task::coop::unconstrained;
 
 const USAGE_FOOTER: &[u8] =
     b"# Then read the same open file. Its last line is done, failed ERRNO REASON or unknown REASON.\n";
@@ -53,7 +54,9 @@ impl Handle for CallHandle {
         if data.is_empty() {
             return Completion::Now(Ok(0));
         }
-        self.replies.write(data.len(), submit(self.open.clone(), self.file, data))
+        // A submission that yields to the scheduler could be overtaken by a later write of the same connection. Their
+        // order decides which VMs get the last capacity.
+        self.replies.write(data.len(), unconstrained(submit(self.open.clone(), self.file, data)))
     }
 }
 

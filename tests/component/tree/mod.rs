@@ -17,6 +17,7 @@ mod jobs;
 mod lockout;
 mod metrics;
 mod offers;
+mod pipelining;
 mod privacy;
 mod quotas;
 mod recovery;

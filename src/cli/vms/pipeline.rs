@@ -1,0 +1,121 @@
+//! Pipelining: several verbs are in flight at once, so that the cluster commits them together.
+
+use blixard_client::internal::CallFile;
+use blixard_client::{Call, Cluster, Error, Vm, view};
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use std::collections::VecDeque;
+
+/// The verbs that await their commit at a time. Each takes an open file and a pending request. Every release allows
+/// 4,096 pending requests per connection and as many open files per user, but a guest has only 256 files.
+pub(super) const IN_FLIGHT_MAX: usize = 64;
+
+/// A VM, and what orders its verb among those of other VMs.
+pub(super) struct Target {
+    pub(super) vm: Vm,
+    /// The same for its name and its number.
+    label: String,
+    /// The labels of the VMs whose verbs must neither overtake its own nor be overtaken by it.
+    pub(super) related: Vec<String>,
+}
+
+impl Target {
+    pub(super) fn new(vm: Vm, status: &view::Vm) -> Target {
+        // After `restart db app`, the application must not find the old run of its database.
+        let related = status.spec.after().into_iter().map(str::to_owned).collect();
+        Target { vm, label: status.label(), related }
+    }
+
+    /// Looks up the VMs that the user has named.
+    pub(super) async fn named(client: &Cluster, names: &[String]) -> Vec<Target> {
+        let look_up = async |name: &String| {
+            let vm = client.vm(name);
+            // One VM needs no order, and the verb reports a VM that cannot be read.
+            let status = if names.len() > 1 { vm.find().await.unwrap_or_default() } else { None };
+            match status {
+                Some(status) => Target::new(vm, &status),
+                None => Target { vm, label: name.clone(), related: Vec::new() },
+            }
+        };
+        stream::iter(names).map(look_up).buffered(IN_FLIGHT_MAX).collect().await
+    }
+
+    fn is_related_to(&self, other: &Target) -> bool {
+        self.label == other.label || self.related.contains(&other.label) || other.related.contains(&self.label)
+    }
+}
+
+/// Sends each VM its line, a window at a time.
+///
+/// The writes leave in order, and a node commits them in that order unless one has to wait. 9P promises no order,
+/// though, so related VMs never share a window.
+pub(super) struct Pipeline {
+    waiting: VecDeque<(Target, String)>,
+    /// The unsent part of the window. None stands for a `call` file that could not be opened.
+    window: VecDeque<(Vm, String, Option<CallFile>)>,
+    replies: VecDeque<Reply>,
+}
+
+/// Whether the cluster has accepted a VM's line.
+pub(super) struct Reply {
+    pub(super) vm: Vm,
+    pub(super) line: String,
+    pub(super) call: Result<Call, Error>,
+}
+
+impl Pipeline {
+    pub(super) fn new(lines: impl IntoIterator<Item = (Target, String)>) -> Pipeline {
+        Pipeline { waiting: VecDeque::from_iter(lines), window: VecDeque::new(), replies: VecDeque::new() }
+    }
+
+    /// One reply for each line, in their order.
+    pub(super) async fn next(&mut self) -> Option<Reply> {
+        if self.replies.is_empty() {
+            if self.window.is_empty() {
+                self.open_window().await;
+            }
+            self.send_from_window().await;
+        }
+        self.replies.pop_front()
+    }
+
+    /// A name takes more round trips to open than a number, so all files are opened before the first write.
+    async fn open_window(&mut self) {
+        let mut lines: Vec<(Target, String)> = Vec::new();
+        while lines.len() < IN_FLIGHT_MAX
+            && let Some(next) = self.waiting.pop_front()
+        {
+            if lines.iter().any(|(earlier, _)| earlier.is_related_to(&next.0)) {
+                self.waiting.push_front(next);
+                break;
+            }
+            lines.push(next);
+        }
+        let opens = lines.into_iter().map(async |(target, line)| {
+            let file = CallFile::open(&target.vm).await;
+            (target.vm, line, file)
+        });
+        self.window = join_all(opens).await.into();
+    }
+
+    /// Sends the lines before the first VM without a `call` file, or else that VM's line.
+    async fn send_from_window(&mut self) {
+        let mut writes = Vec::new();
+        while let Some((vm, line, file)) = self.window.pop_front() {
+            match file {
+                Some(file) => writes.push(async move { Reply { call: file.write(&line).await, vm, line } }),
+                // A refused open, and `ctl` on an older node, leave their messages in the connection's `err`. A
+                // message there can be matched with its request only while no other is in flight.
+                None if writes.is_empty() => {
+                    self.replies.push_back(Reply { call: vm.call(&line).await, vm, line });
+                    return;
+                }
+                None => {
+                    self.window.push_front((vm, line, None));
+                    break;
+                }
+            }
+        }
+        self.replies.extend(join_all(writes).await);
+    }
+}
