@@ -3,6 +3,7 @@ $ exec 2>&1; cd "$SCRATCH"
 $ ssh-keygen -q -t ed25519 -N '' -f laptop
 $ printf '%s\n' "IdentityFile $PWD/laptop" "UserKnownHostsFile $PWD/hosts" 'BatchMode yes' 'LogLevel ERROR' > config
 $ blixard set web tags=shop-eu "ssh-key=$(cat laptop.pub)"
+blixard: warning: ssh-key= of web drops from="10.0.0.0/8",no-pty ssh-ed25519 ... ann's key; ssh-key+= adds to the list
 $ blixard ssh web -F config 'id -un; wc -l < .ssh/authorized_keys'
 debian
 1
