@@ -125,10 +125,12 @@ $ echo pool name=few network=10.78.0.0/24 isolate-host=no >> long.blx; blixard d
 $ printf '%s\n' 'vm name=a image=tiny' '#vm name=old image=tiny' '  expires=1h' | blixard apply -
 ...line 3: invalid continuation...
 [exit 1]
-$ echo hook name=slip url=https://chat.example/x secret=hunter2 | blixard apply - | grep -c hunter2 || true
-0
-$ { timeout 2 blixard cat log || true; } | grep 'name=slip' | { grep -c hunter2 || true; }; blixard hook delete slip
-0
+$ echo hook name=slip url=https://chat.example/x secret=hunter2 | blixard apply -
+create hook slip
+...hook slip sends nothing until user 'root' has set the secret that secret= names
+$ { timeout 2 blixard cat log || true; } > trail; grep name=slip trail; fails grep hunter2 trail
+...command='apply hook name=slip url=hidden'
+$ blixard hook delete slip
 # Volumes, plans and storages.
 $ printf '%s\n' 'set name=data' 'vm name=holder image=tiny volume=kept' 'volume name=kept size=2M protect=yes' > data.blx
 $ echo "plan name=nightly dir=$PWD/saved keep-last=3 tag=prod" >> data.blx

@@ -447,10 +447,18 @@ fn the_disks_of_a_recovering_vm_cannot_change() {
     let mut cluster = with_data();
     kill(&mut cluster, 1);
     lose_and_recover(&mut cluster);
-    for verb in [super::volumes::detach("data"), set(changes("disk=2M")), migrate("delta"), VmVerb::Start] {
-        assert!(cluster.verb(1, verb.clone()).is_err(), "{verb:?}");
-    }
     let operation = id_of(&cluster, 1, OperationKind::Recover);
+    let busy = format!("it is being recovered from a lost node (operations/{operation})");
+    for (verb, code, reason) in [
+        (super::volumes::detach("data"), Code::Busy, &*busy),
+        (set(changes("disk=2M")), Code::Busy, &*busy),
+        (migrate("delta"), Code::Busy, &*busy),
+        // Until the recovery ends, the VM is tied to its old node.
+        (VmVerb::Start, Code::NoSpace, "beta is lost; its disk is there"),
+    ] {
+        let refusal = cluster.verb(1, verb.clone()).unwrap_err();
+        assert!(refusal.code == code && refusal.message.contains(reason), "{verb:?}: {refusal:?}");
+    }
     cluster.verb(1, VmVerb::Delete).unwrap();
     assert_eq!((&*state_of(&cluster, operation), allocated(&cluster, GAMMA)), ("failed", (0, 0)));
     assert_eq!(volume(&cluster, "data").node, Some(NodeId(BETA)));

@@ -1,6 +1,7 @@
 //! Where the gateway is meant to differ from Caddy.
 
 use super::cases::{Case, Framing};
+use super::exchange::Facts;
 
 /// One fact on which the two proxies disagree.
 #[derive(Debug)]
@@ -16,12 +17,45 @@ pub struct Intended {
     pub applies: fn(&Difference<'_>) -> bool,
 }
 
+/// A request to which Caddy reacts so differently that the two exchanges cannot be compared. The gateway must treat it
+/// as Caddy treats an ordinary request.
+pub struct Divergence {
+    pub reason: &'static str,
+    /// That ordinary request. None if the case is not of this kind.
+    pub ordinary_case: fn(&Case) -> Option<Case>,
+    /// Recognises what Caddy does with the original.
+    pub is_caddys_reaction: fn(&Facts) -> bool,
+}
+
+/// In the order in which Caddy looks at a request.
+pub const DIVERGENCES: &[Divergence] = &[
+    Divergence {
+        reason: "Caddy refuses a path with an invalid escape, which is for the guest to judge",
+        ordinary_case: |case| {
+            let (path, query) = split_target(&case.target);
+            path.contains("%zz").then(|| Case { target: path.replace("%zz", "zz") + query, ..case.clone() })
+        },
+        // It resets a stream of HTTP/2, and may reset a connection whose request it has not read to the end.
+        is_caddys_reaction: |facts| {
+            !facts.contains_key("request method") && facts.get("reply status").is_none_or(|status| status == "400")
+        },
+    },
+    Divergence {
+        reason: "h2c and SPDY would carry requests that nobody checks, so the guest gets a plain request",
+        ordinary_case: |case| {
+            if !matches!(case.upgrade, Some("h2c" | "SPDY/3.1")) {
+                return None;
+            }
+            let mut plain = Case { upgrade: None, ..case.clone() };
+            plain.request.headers.retain(|lines| !lines.starts_with("Connection: Upgrade"));
+            Some(plain)
+        },
+        is_caddys_reaction: |facts| facts.get("reply status").is_some_and(|status| status == "101"),
+    },
+];
+
 pub const INTENDED: &[Intended] = &[
     // Security.
-    Intended {
-        reason: "h2c and SPDY would carry requests that nobody checks, so the guest gets a plain request",
-        applies: |seen| matches!(seen.case.upgrade, Some("h2c" | "SPDY/3.1")) && seen.is_about_upgrade(),
-    },
     Intended {
         reason: "a client must not forge an identity or an address, in any spelling",
         applies: |seen| {
@@ -37,10 +71,6 @@ pub const INTENDED: &[Intended] = &[
         },
     },
     // The gateway passes more than Caddy.
-    Intended {
-        reason: "Caddy refuses a path with an invalid escape, which is for the guest to judge",
-        applies: |seen| seen.case.target.split('?').next().unwrap().contains("%zz"),
-    },
     Intended {
         reason: "Proxy-Authorization is the guest's, unless it has a token of Blixard's",
         applies: |seen| seen.is_request_header(&["proxy-authorization"]) && seen.caddys.is_none(),
@@ -135,24 +165,20 @@ impl Difference<'_> {
     fn is_reply_header(&self, names: &[&str]) -> bool {
         self.fact.strip_prefix("reply header ").is_some_and(|name| names.contains(&name))
     }
-
-    /// True if only Caddy has upgraded, or if it follows from that.
-    fn is_about_upgrade(&self) -> bool {
-        match self.fact {
-            "reply status" => self.caddys == Some("101"),
-            fact if fact.starts_with("reply ") => true,
-            _ => self.is_request_header(&["connection", "upgrade"]) && self.ours.is_none(),
-        }
-    }
 }
 
 fn cookies(header: Option<&str>) -> impl Iterator<Item = &str> {
     header.into_iter().flat_map(|lines| lines.split([';', '\n'])).map(str::trim)
 }
 
+/// The path, and the query with its `?`.
+fn split_target(target: &str) -> (&str, &str) {
+    target.split_at(target.find('?').unwrap_or(target.len()))
+}
+
 /// What the guest should get.
 fn escaped(target: &str) -> String {
-    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    let (path, query) = split_target(target);
     let escaped = path.replace('`', "%60") + &query.replace('"', "%22");
     let escaped = escaped.replace('<', "%3C").replace('>', "%3E");
     if !target.contains('\u{ff}') {

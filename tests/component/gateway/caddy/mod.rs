@@ -50,7 +50,7 @@ mod slow {
     use super::super::fixture::{Gateway, Site};
     use super::super::wire::Guest;
     use super::cases::Case;
-    use super::differences::{Difference, INTENDED};
+    use super::differences::{DIVERGENCES, Difference, INTENDED};
     use super::exchange::observe;
     use super::*;
     use crate::support::random::Random;
@@ -71,12 +71,22 @@ mod slow {
         let (gateway, _daemon) = Gateway::start(&cluster).await;
         let mut random = Random::seeded();
         let mut unseen = BTreeSet::from_iter(INTENDED.iter().map(|intended| intended.reason));
+        unseen.extend(DIVERGENCES.iter().map(|divergence| divergence.reason));
         // The first example for each fact.
         let mut unintended = BTreeMap::new();
         for number in 0..CASES {
             let case = Case::generate(&mut random);
+            let mut caddys_case = case.clone();
+            for divergence in DIVERGENCES {
+                let Some(ordinary) = (divergence.ordinary_case)(&caddys_case) else { continue };
+                let original = observe(&caddys_case, &cluster, caddy.address, &caddys_guest);
+                let facts = with_timeout(format!("{caddys_case:?}"), original).await;
+                assert!((divergence.is_caddys_reaction)(&facts), "case {number}: {caddys_case:?}: {facts:?}");
+                unseen.remove(divergence.reason);
+                caddys_case = ordinary;
+            }
             let through_gateway = observe(&case, &cluster, gateway.address, &our_guest);
-            let through_caddy = observe(&case, &cluster, caddy.address, &caddys_guest);
+            let through_caddy = observe(&caddys_case, &cluster, caddy.address, &caddys_guest);
             let both = futures::future::join(through_gateway, through_caddy);
             let (ours, caddys) = with_timeout(format!("{case:?}"), both).await;
             for fact in ours.keys().chain(caddys.keys()).filter(|fact| ours.get(*fact) != caddys.get(*fact)) {
