@@ -29,6 +29,7 @@ pub mod engine {
     pub use blixard_engine_host as host;
     pub use blixard_engine_hypervisor as hypervisor;
     pub use blixard_engine_log as log;
+    pub use blixard_engine_services as services;
     pub use blixard_engine_state as state;
     pub use blixard_engine_volumes as volumes;
 }

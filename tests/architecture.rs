@@ -59,7 +59,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("seccompiler", &["engine::adapters::process"]),
     (
         "tar",
-        &["backup", "cli", "engine::agent::images::registry", "engine::agent::jobs", "fs::jobs::tar_prefix", "oci"],
+        &["backup", "cli", "engine::agent::jobs", "engine::services::images::registry", "fs::jobs::tar_prefix", "oci"],
     ),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),
@@ -86,7 +86,7 @@ const PURE: &[&str] = &[
 ];
 /// Types that only hold data, although their modules are not pure.
 const PLAIN_DATA: &[&str] = &[
-    "engine::agent::condition::Condition",
+    "engine::condition::Condition",
     "engine::hypervisor::HypervisorError",
     "engine::hypervisor::VcpuState",
     "engine::hypervisor::VmExit",
@@ -286,7 +286,7 @@ fn spawning_is_confined() {
 #[test]
 fn one_function_deletes_disks_or_sets_them_aside() {
     let mut calls = Vec::new();
-    for source in sources("src/engine/agent") {
+    for source in ["src/engine/agent", "src/engine/services"].into_iter().flat_map(sources) {
         for call in [".delete(", "::delete(", ".set_aside(", "::set_aside("] {
             calls.extend(source.text.matches(call).map(|_| source.module()));
         }

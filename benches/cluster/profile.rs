@@ -17,7 +17,7 @@ const STEPS: [(&str, &[&str]); 9] = [
     ("9P, parsing and submitting", &["blixard_fs_", "blixard_ninep_frame"]),
     ("TLS and TCP between nodes", &["rustls"]),
     ("Raft and the log's files", &["openraft", "blixard_engine_log_", "blixard_peers_"]),
-    ("the agent's scans", &["blixard_engine_agent_"]),
+    ("the agent's scans", &["blixard_engine_agent_", "blixard_engine_services_"]),
     ("applying and publishing", &["blixard_engine_"]),
 ];
 const REST: &str = "the runtime, and the rest";

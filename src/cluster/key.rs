@@ -1,7 +1,7 @@
 //! `blixard cluster key`: the export of a node's cluster keys, and their use in a restore.
 
 use blixard_engine::keyring::{KeyFileError, KeyRing};
-use blixard_engine_agent::envelope;
+use blixard_engine_services::secrets::envelope;
 use blixard_engine_state::State;
 use std::collections::BTreeSet;
 use std::fs::File;

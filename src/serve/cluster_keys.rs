@@ -1,7 +1,7 @@
 //! The exchange of cluster keys between nodes, over their mutual TLS.
 
 use blixard_engine::keyring::KeyRing;
-use blixard_engine_agent::FetchKeys;
+use blixard_engine_services::secrets::FetchKeys;
 use blixard_ninep::identity::Identity;
 use blixard_peers::rpc::{self, PeerRequest, PeerResponse};
 use blixard_text::Refusal;

@@ -1,7 +1,8 @@
 //! Reads disks, volumes and images from other nodes, through their trees.
 
 use blixard_engine::Engine;
-use blixard_engine_agent::{OpenRemoteDisk, PeerReader};
+use blixard_engine_agent::OpenRemoteDisk;
+use blixard_engine_services::images::PeerReader;
 use blixard_engine_state::{DiskKey, NodeId};
 use blixard_ninep::client::{Client, ClientError, ClientFile, ClientOptions};
 use blixard_ninep::linux::open;

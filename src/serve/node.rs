@@ -135,7 +135,7 @@ impl NodeRuntime<'_> {
             bootstrap::create_token(&identity, addresses)
         };
         let read_peer = disk_fetch::peer_reader(engine, ca::node_identity(data_dir));
-        let inputs = blixard_engine_agent::InputStore::open(engine.clone(), node, data_dir, read_peer);
+        let inputs = blixard_engine_services::inputs::InputStore::open(engine.clone(), node, data_dir, read_peer);
         let inputs = Arc::new(inputs.map_err(|error| AgentError::Io(data_dir.join("inputs"), error))?);
         if config.images.parent() == Some(&config.data_dir) {
             // A missing directory cannot be watched, so the first image would be found late. `status` reports a
@@ -143,7 +143,8 @@ impl NodeRuntime<'_> {
             let _created = std::fs::create_dir(&config.images);
         }
         let fetch_keys = cluster_keys::fetcher(peer_service.identity.clone());
-        let keys = Arc::new(blixard_engine_agent::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
+        let keys =
+            Arc::new(blixard_engine_services::secrets::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
         let plan_directories = source::directories(engine, node, ca::node_identity(data_dir));
         let options = blixard_engine_agent::AgentOptions {
             node,
@@ -193,7 +194,8 @@ impl NodeRuntime<'_> {
         super::backup_plans::start(supervisor, engine, node, &server, keys.clone(), data_dir)
             .map_err(ServeError::Failed)?;
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());
-        let send_hooks = move |stop| blixard_engine_agent::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
+        let send_hooks =
+            move |stop| blixard_engine_services::hooks::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
         supervisor.start("hooks", RestartPolicy::VITAL, send_hooks).map_err(ServeError::Failed)?;
         let pruned_engine = engine.clone();
         let prune_history = move |stop| blixard_engine_agent::prune_history(pruned_engine.clone(), stop);
@@ -249,7 +251,7 @@ impl NodeRuntime<'_> {
         &self,
         agent: &Agent,
         sandbox_ids: Option<(u32, u32)>,
-    ) -> Result<Arc<blixard_engine_agent::ImageStore>, ServeError> {
+    ) -> Result<Arc<blixard_engine_services::images::ImageStore>, ServeError> {
         let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data_dir));
         let store = agent.open_image_store(sandbox_ids, read_peer);
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);

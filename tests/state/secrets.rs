@@ -3,8 +3,8 @@
 use crate::cluster::{Cluster, node_verb, user};
 use crate::jobs::{cluster, job_spec};
 use crate::reschedule::{expire_lease, submit_from, three_nodes};
-use blixard::engine::agent::envelope::{self, ValueSealer};
 use blixard::engine::keyring::{Key, KeyRing};
+use blixard::engine::services::secrets::envelope::{self, ValueSealer};
 use blixard::engine::state::job::spec::JobSecret;
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::rules::RULES_SHARING;

@@ -42,13 +42,3 @@ pub async fn for_each_key<K: Ord + Clone, F: Future<Output = ()>>(
         }
     }
 }
-
-/// Waits for a condition on the replicated state. If the engine stops, the caller's task is stopped too.
-pub async fn until(engine: &Engine, holds: impl Fn() -> bool) {
-    let mut changes = engine.coalesced_changes();
-    while !holds() {
-        if changes.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-}

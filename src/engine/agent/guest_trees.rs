@@ -1,6 +1,7 @@
 //! Connects the mounts of this node's guests (`tree=`) to the tree's server.
 
-use crate::{Agent, AgentShared, for_each_key, until};
+use crate::{Agent, AgentShared, for_each_key};
+use blixard_engine::until;
 use blixard_engine_state::{ActualState, Command, Guest, JobId, ObjectKind, State, VmId, VmReport};
 use blixard_guest::client::{ClientError, GuestClient};
 use blixard_guest::tree;

@@ -9,11 +9,8 @@
 //! - Timers: report when a scheduled snapshot or the expiry of a VM is due.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Guest trees: connects the mounts inside guests to the tree.
-//! - Inputs: stores, copies and removes job input that is too large for the state.
-//! - Secrets: keeps this node's copy of the cluster keys, and decrypts values for jobs.
-//! - Hooks: posts events to webhooks, while this node is the leader.
 //! - Retention: deletes the oldest rows of the history, while this node is the leader.
-//! - Images: imports, fetches and registers the images of this host.
+//! - Images: registers the kernel images of this host.
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
 //! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
 //! - Passthrough: reports this host's USB and PCI devices, and gives them to VMs.
@@ -29,7 +26,6 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-mod condition;
 mod container;
 mod copy_detection;
 mod decommission;
@@ -40,10 +36,8 @@ mod guest_agent;
 mod guest_port;
 mod guest_trees;
 mod health;
-mod hooks;
 mod host_shutdown;
 mod images;
-mod inputs;
 mod instances;
 mod jobs;
 mod leaks;
@@ -57,9 +51,7 @@ mod passthrough;
 mod platform;
 mod record;
 pub mod recovery;
-mod report;
 mod retention;
-mod secrets;
 mod sleep;
 mod stats;
 mod timers;
@@ -69,33 +61,26 @@ mod volumes;
 
 use blixard_engine_volumes::Locks;
 use blixard_util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
-pub use condition::{growth_problem, is_write_blocked};
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
 pub use error::AgentError;
-pub use follow::{for_each_key, until};
+pub use follow::for_each_key;
 pub use gateway::IngressSockets;
 pub use gateway::authority::derive_key_pair;
 pub use guest_agent::find_guest_agent;
 pub use guest_port::GuestConnection;
 pub use health::HealthOptions;
-pub use hooks::{check_hook_url, message_id, send_hooks};
 pub use host_shutdown::{GUEST_SHUTDOWN_TIMEOUT, power_off_recorded_guests};
-pub use images::{
-    ImageStore, ImageVerifier, ImportProgress, PeerReader, Upload, catalogue, parse_source_url, parse_url,
-};
-pub use inputs::{InputRead, InputStore, read_input};
 pub use operations::transfer::OpenRemoteDisk;
 pub use options::{AgentOptions, ConnectForMigration, CreateJoinToken, SetLogFilter};
-pub use report::report;
 pub use retention::prune_history;
-pub use secrets::{FetchKeys, KeyStore, StateKey, envelope, open_setting};
 pub use vm::resources::{Leftovers, Resource};
 use volumes::named::work::Worker;
 
 use blixard_engine::Engine;
 use blixard_engine_host::{HostError, HostParts};
 use blixard_engine_hypervisor::{Capabilities, Hypervisor};
+use blixard_engine_services::images::{ImageStore, ImageStoreOptions, PeerReader};
 use blixard_engine_state::node::NO_HYPERVISOR;
 use blixard_engine_state::{Command, Principal, SnapshotId, State, VmId};
 use blixard_text::{Refusal, hex};
@@ -180,7 +165,7 @@ fn pool_ids(state: &State) -> Vec<u64> {
 
 impl AgentShared {
     async fn report(&self, command: Command) -> Result<(), Refusal> {
-        report::report(&self.engine, &[command]).await
+        blixard_engine::report(&self.engine, &[command]).await
     }
 
     fn capabilities(&self) -> parking_lot::MutexGuard<'_, Capabilities> {
@@ -371,17 +356,18 @@ impl Agent {
     pub fn open_image_store(
         &self,
         sandbox_ids: Option<(u32, u32)>,
-        read_peer: images::PeerReader,
+        read_peer: PeerReader,
     ) -> std::io::Result<ImageStore> {
         let AgentShared { engine, options, volumes, .. } = &*self.0;
-        ImageStore::open(
-            engine.clone(),
-            options,
+        let store_options = ImageStoreOptions {
+            node: options.node,
             sandbox_ids,
             read_peer,
-            Arc::new(self.clone()),
-            volumes.images.clone(),
-        )
+            keys: options.key_store.clone(),
+            disks: Arc::new(self.clone()),
+            verifier: volumes.images.clone(),
+        };
+        ImageStore::open(engine.clone(), &options.data_dir, store_options)
     }
 
     /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep

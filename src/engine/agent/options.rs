@@ -1,12 +1,12 @@
 //! The agent's configuration, and the callbacks that the daemon supplies.
 
-use super::inputs::InputStore;
 use super::lease::expiry::LeaseOptions;
 use super::operations::transfer::OpenRemoteDisk;
 use super::recovery::BackupSource;
-use super::secrets::KeyStore;
 use blixard_engine_adapters::Adapter;
 use blixard_engine_hypervisor::Channel;
+use blixard_engine_services::inputs::InputStore;
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::NodeId;
 use blixard_engine_volumes::VolumeDriver;
 use blixard_text::Refusal;

@@ -1,8 +1,7 @@
 //! The timers for `snapshot-every=` and `expires=`. They report to the log when a VM is due.
 
 use super::Agent;
-use crate::report::report;
-use blixard_engine::Engine;
+use blixard_engine::{Engine, report};
 use blixard_engine_state::{Command, NodeId, State, Vm, VmId, VmReport};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::future::try_join;

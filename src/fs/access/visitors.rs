@@ -7,7 +7,7 @@ use crate::Server;
 use crate::core::permissions::check_grant;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use blixard_engine_agent::until;
+use blixard_engine::until;
 use blixard_engine_state::ingress::Site;
 use blixard_engine_state::{AccessTarget, Permission, UserId};
 use blixard_fs_tree::Tree;

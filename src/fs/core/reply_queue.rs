@@ -3,7 +3,7 @@
 use super::facts::CreationOutcome;
 use super::handles::OpenContext;
 use blixard_api::call::{Line, Outcome};
-use blixard_engine_agent::is_write_blocked;
+use blixard_engine::condition::is_write_blocked;
 use blixard_engine_state::call::Note;
 use blixard_engine_state::{CallId, State};
 use blixard_fs_tree::{Completion, OpenMode};

@@ -9,7 +9,7 @@ use super::handles::OpenContext;
 use super::table::RequestContext;
 use super::verbs::Attributes;
 use blixard_engine::Engine;
-use blixard_engine_agent::is_write_blocked;
+use blixard_engine::condition::is_write_blocked;
 use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};

@@ -2,7 +2,7 @@
 
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
-use blixard_engine_agent::check_hook_url;
+use blixard_engine_services::hooks::check_hook_url;
 use blixard_engine_state::hook::{HookChanges, HookSpec, TIMEOUT_MS_DEFAULT, pattern};
 use blixard_engine_state::{Command, HookId, HookVerb, State};
 use blixard_fs_tree::{OpenMode, gone};

@@ -5,7 +5,7 @@ use crate::core::json;
 use crate::core::table::RequestContext;
 use crate::core::views::{build, cell, owned};
 use blixard_api::view;
-use blixard_engine_agent::message_id;
+use blixard_engine_services::hooks::message_id;
 use blixard_engine_state::hook::{Content, Hook, HookChanges};
 use blixard_engine_state::{AccessTarget, HookId, Permission, RaftId};
 use blixard_fs_tree::gone;

@@ -4,7 +4,7 @@ use crate::access::privacy::Readers;
 use crate::core::qid::kind;
 use crate::core::table::{FileContent, FileDef, KindTable, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
-use blixard_engine_agent::{catalogue, parse_url};
+use blixard_engine_services::images::{catalogue, parse_url};
 use blixard_engine_state::image::{CatalogueEntry, public_url};
 use blixard_engine_state::{Command, ObjectKind};
 use blixard_text::{Refusal, columns::Table};

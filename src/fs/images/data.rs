@@ -8,7 +8,7 @@ use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::server::Server;
 use crate::core::table::{BlobFile, RequestContext};
 use crate::forward;
-use blixard_engine_agent::{ImageStore, Upload};
+use blixard_engine_services::images::{ImageStore, Upload};
 use blixard_engine_state::{Image, ImageId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};

@@ -3,7 +3,7 @@
 use crate::core::table::{CloneFile, RequestContext};
 use crate::core::verbs::Attributes;
 use crate::vms::attrs::snapshot_path;
-use blixard_engine_agent::{catalogue, parse_source_url, parse_url};
+use blixard_engine_services::images::{catalogue, parse_source_url, parse_url};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::image::{ImageSource, ImportRequest};
 use blixard_engine_state::user::names;

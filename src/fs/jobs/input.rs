@@ -8,7 +8,7 @@ use crate::access::privacy::is_node;
 use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
-use blixard_engine_agent::{InputRead, read_input};
+use blixard_engine_services::inputs::{InputRead, read_input};
 use blixard_engine_state::{Command, Conditions, InputMode, InputStep, JobId, JobVerb, State, TAIL_BYTES_MAX};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};

@@ -5,7 +5,7 @@ use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
 use crate::core::views::{build, cell, keyword, owned};
 use blixard_api::view;
-use blixard_engine_agent::growth_problem;
+use blixard_engine::condition::growth_problem;
 use blixard_engine_state::operation::OperationRecord;
 use blixard_engine_state::{OperationId, State, Work};
 use blixard_fs_tree::gone;

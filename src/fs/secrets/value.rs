@@ -5,7 +5,7 @@
 use crate::core::commit::{self, EmptyWrite, End, Offsets, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
-use blixard_engine_agent::envelope::ValueSealer;
+use blixard_engine_services::secrets::envelope::ValueSealer;
 use blixard_engine_state::secret::{Secret, VALUE_BYTES_MAX, value_too_long};
 use blixard_engine_state::{Command, SecretId, SecretVerb};
 use blixard_fs_tree::{Handle, OpenMode, gone};

@@ -7,7 +7,7 @@ use crate::access::privacy::is_node;
 use crate::core::handles::OpenContext;
 use crate::forward::members::{members_to_try, read_on_any_member};
 use blixard_engine::storage::archive::Archive;
-use blixard_engine_agent::StateKey;
+use blixard_engine_services::secrets::StateKey;
 use blixard_engine_state::Principal;
 use blixard_engine_state::tofu::{TofuVerb, Version};
 use blixard_text::{Code, Refusal};

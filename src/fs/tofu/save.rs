@@ -3,7 +3,7 @@
 use super::document::Summary;
 use super::lookup::command;
 use crate::core::handles::OpenContext;
-use blixard_engine_agent::StateKey;
+use blixard_engine_services::secrets::StateKey;
 use blixard_engine_state::Command;
 use blixard_engine_state::tofu::{StateSummary, StateWrite, TofuVerb, WorkspaceAccess, WriteIntent};
 use blixard_text::Refusal;

@@ -2,7 +2,7 @@
 
 use super::{Purpose, Runner};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
-use blixard_engine_agent::until;
+use blixard_engine::until;
 use blixard_engine_state::{ActualState, Command, Conditions, Principal, Vm, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
 use blixard_text::Refusal;

@@ -8,9 +8,10 @@ mod child;
 pub(super) mod source;
 mod timer;
 
-use blixard_engine::Engine;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Progress, Selection};
-use blixard_engine_agent::{KeyStore, for_each_key, open_setting, report, until};
+use blixard_engine::{Engine, report, until};
+use blixard_engine_agent::for_each_key;
+use blixard_engine_services::secrets::{KeyStore, open_setting};
 use blixard_engine_state::backup::{PlanReport, Task};
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State, Vm};
 use blixard_fs::{BackgroundRequest, BackgroundRequests, Server};

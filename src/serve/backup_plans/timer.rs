@@ -1,7 +1,7 @@
 //! Follows the schedules of backup plans on the leader, which so notices a backup whose node is down.
 
-use blixard_engine::Engine;
-use blixard_engine_agent::{for_each_key, report};
+use blixard_engine::{Engine, report};
+use blixard_engine_agent::for_each_key;
 use blixard_engine_state::backup::{PlanReport, Task};
 use blixard_engine_state::{Command, ObjectKind, Plan, PlanVerb, State};
 use std::time::Duration;

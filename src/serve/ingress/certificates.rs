@@ -1,8 +1,8 @@
 //! Chooses the certificate for a name: the operator's, or one that the cluster keeps.
 
 use blixard_config::IngressConfig;
-use blixard_engine::Engine;
-use blixard_engine_agent::{KeyStore, report, until};
+use blixard_engine::{Engine, report, until};
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::Command;
 use blixard_engine_state::ingress::{Certificate, IngressReport, Issued, Issuer, covers};
 use blixard_gateway::protocol::Credentials;

@@ -3,7 +3,7 @@
 use super::acme::{self, Client, RenewalChecks};
 use super::certificates::{Certificates, store};
 use blixard_cluster::ca;
-use blixard_engine_agent::until;
+use blixard_engine::until;
 use blixard_engine_state::ObjectKind;
 use blixard_engine_state::ingress::{Certificate, Issuer, PlannedOrder};
 use blixard_util::blocking;

@@ -3,9 +3,9 @@
 //! Between nodes, a channel begins with the sender's position in the log, the VM's number and the port. The answer is
 //! one byte.
 
-use blixard_engine::Engine;
 use blixard_engine::local::{Awake, GuestAccess};
-use blixard_engine_agent::{Agent, GuestConnection, until};
+use blixard_engine::{Engine, until};
+use blixard_engine_agent::{Agent, GuestConnection};
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::{ActualState, NodeId, Vm, VmId};
 use blixard_gateway::fair_share::{FairShare, Slot};

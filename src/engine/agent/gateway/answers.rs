@@ -2,10 +2,9 @@
 
 use super::authority::Authority;
 use super::policy;
-use crate::KeyStore;
-use crate::secrets::open_secret;
 use blixard_engine::Engine;
 use blixard_engine_host::net::Entrance;
+use blixard_engine_services::secrets::{KeyStore, open_secret};
 use blixard_engine_state::Guest;
 use blixard_engine_state::secret::Secret;
 use blixard_gateway::egress::placeholder::VALUE_BYTES_MAX;

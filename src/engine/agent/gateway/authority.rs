@@ -4,10 +4,10 @@
 //! that: the derivation and the subject are a stored format.
 
 use super::policy::bound_secrets;
-use crate::KeyStore;
 use aws_lc_rs::agreement::{ECDH_P256, PrivateKey};
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use blixard_engine::keyring::Key;
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{Guest, State};
 use blixard_gateway::protocol::Credentials;

@@ -10,9 +10,10 @@ pub(crate) mod trust;
 
 use self::orders::{Orders, Role};
 use self::process::{GatewayProcess, SOCKETS_DIR};
-use crate::{AgentOptions, KeyStore};
+use crate::AgentOptions;
 use blixard_engine::Engine;
 use blixard_engine_host::net::{Entrance, Entrances};
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{Guest, JobId, NodeId, VmId};
 use blixard_gateway::egress::denials::Denials;
 use blixard_gateway::ingress::request_log::{Counts, Outcome, Record};

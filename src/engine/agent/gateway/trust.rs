@@ -1,7 +1,8 @@
 //! Keeps the authorities of a VM's secrets installed in its guest.
 
 use super::{authority, policy};
-use crate::{AgentShared, for_each_key, until};
+use crate::{AgentShared, for_each_key};
+use blixard_engine::until;
 use blixard_engine_state::{ActualState, Command, Guest, ObjectKind, State, VmId, VmReport};
 use blixard_guest::client::GuestClient;
 use blixard_guest::script::ScriptError;

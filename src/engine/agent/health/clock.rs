@@ -1,7 +1,6 @@
 //! Judges this host's wall clock against the cluster's time, and reports how they differ.
 
-use crate::report::report;
-use blixard_engine::Engine;
+use blixard_engine::{Engine, report};
 use blixard_engine_state::clocks::{ClockReport, IDLE_MS_MAX, WallClock};
 use blixard_engine_state::{Command, NodeId};
 use blixard_text::duration;

@@ -114,7 +114,7 @@ impl Monitors {
 
     async fn report(&self, vm: &Vm, report: VmReport) -> Result<(), Refusal> {
         let _permit = self.reports.acquire().await;
-        Box::pin(crate::report::report(
+        Box::pin(blixard_engine::report(
             &self.engine,
             &[Command::VmReport { vm: vm.id, generation: vm.generation, report }],
         ))

@@ -2,9 +2,8 @@
 
 use super::kernel::{KernelImages, ScannedImage};
 use super::watch::ImagesWatch;
-use crate::report::report_with_retry;
 use crate::{AgentOptions, HOST_RETRY_DELAY};
-use blixard_engine::Engine;
+use blixard_engine::{Engine, report_with_retry};
 use blixard_engine_state::{Command, NodeId};
 use blixard_text::Code;
 use futures::future::BoxFuture;

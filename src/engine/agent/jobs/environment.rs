@@ -12,9 +12,9 @@ use blixard_util::blocking;
 
 use super::JobsShared;
 use crate::container::overrides;
-use crate::follow::until;
 use crate::images::ContainerNeeds;
-use crate::secrets::open_secrets;
+use blixard_engine::until;
+use blixard_engine_services::secrets::open_secrets;
 
 /// A script whose name is the directory, and whose arguments are the command.
 const RUN_IN_DIR: &str = r#"[ -d "$0" ] || mkdir -p "$0"; cd "$0" && exec "$@""#;

@@ -2,10 +2,10 @@
 //! way, so the job's environment needs only tar(1).
 
 use super::archive::{SIGNATURE_BYTES_MAX, TarScanner, decompressor};
-use crate::inputs::{InputRead, InputStore, read_input};
 use blixard_engine::Engine;
 use blixard_engine_adapters::{AdapterError, Attempt};
 use blixard_engine_host::sandbox::{Sandbox, SandboxError};
+use blixard_engine_services::inputs::{InputRead, InputStore, read_input};
 use blixard_engine_state::{InputMode, Job};
 use blixard_text::Code;
 use blixard_util::backoff::Backoff;

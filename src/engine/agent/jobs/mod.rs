@@ -9,9 +9,7 @@ mod feed;
 mod files;
 mod timer;
 
-use super::images::{ImageVerifier, KernelImages};
-use super::inputs::InputStore;
-use super::secrets::KeyStore;
+use super::images::KernelImages;
 use super::{AgentError, AgentOptions};
 use crate::gateway::Gateway;
 use crate::record::VmRecords;
@@ -20,6 +18,9 @@ use blixard_engine::{ChunkReader, Engine};
 use blixard_engine_adapters::registry::AdapterAvailability;
 use blixard_engine_adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
 use blixard_engine_hypervisor::qemu::EXEC_SLOTS;
+use blixard_engine_services::images::ImageVerifier;
+use blixard_engine_services::inputs::InputStore;
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{
     Command, JOBS_PER_VM_MAX, JobId, JobReport, JobState, JobSummary, NodeId, Principal, State, VmId,
 };
@@ -125,7 +126,7 @@ impl JobsShared {
     /// Submits the reports as one entry.
     async fn report(&self, job: JobId, attempt: u64, reports: Vec<JobReport>) -> Result<(), Refusal> {
         let commands = reports.into_iter().map(|report| Command::JobReport { job, attempt, report });
-        super::report::report(&self.engine, &commands.collect::<Vec<_>>()).await
+        blixard_engine::report(&self.engine, &commands.collect::<Vec<_>>()).await
     }
 }
 

@@ -1,10 +1,9 @@
 //! [`GuestAccess`] for the VMs that this agent runs.
 
 use crate::Agent;
-use crate::follow::until;
 use crate::vm::service::environment;
-use blixard_engine::GuestAccess;
 use blixard_engine::local::Awake;
+use blixard_engine::{GuestAccess, until};
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::Guest;
 use blixard_engine_state::{Vm, VmId};

@@ -4,10 +4,9 @@
 use super::inventory;
 use super::plan::{Plan, UsbPlug};
 use super::usb::{self, AttachError};
+use crate::HOST_RETRY_DELAY;
 use crate::instances::Instances;
-use crate::report::report;
-use crate::{HOST_RETRY_DELAY, until};
-use blixard_engine::Engine;
+use blixard_engine::{Engine, report, until};
 use blixard_engine_host::passthrough::vfio::HeldGroups;
 use blixard_engine_host::passthrough::{DeviceWatch, PassthroughError, Root, off_thread};
 use blixard_engine_state::hostdev::{HostDevice, HostdevProblem};

@@ -10,8 +10,8 @@ pub use source::{BackupSource, Listing, Part, SourceError};
 
 use crate::follow::for_each_key;
 use crate::operations::retry::Retry;
-use crate::report::report;
 use crate::volumes::Volumes;
+use blixard_engine::report;
 use blixard_engine_state::recovery::{Recovery, RecoveryReport, SavedBackup, Unsaved};
 use blixard_engine_state::{Command, Disk, DiskKey, ObjectKind, State, VmId};
 use blixard_engine_volumes::{Change, Companion, Data, Label, Labelled, Origin, VolumeError, VolumeRef};

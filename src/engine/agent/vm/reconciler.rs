@@ -4,9 +4,9 @@
 use super::actor::VmActor;
 use super::resources::Resource;
 use super::teardown::{kill_orphans, release, remove};
-use crate::condition::Condition;
 use crate::record::is_corrupt;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
+use blixard_engine::condition::Condition;
 use blixard_engine_state::{
     ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };

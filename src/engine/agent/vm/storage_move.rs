@@ -3,9 +3,10 @@
 use super::actor::VM_RETRY_DELAY;
 use super::guest_clock;
 use crate::AgentShared;
-use crate::follow::{for_each_key, until};
+use crate::follow::for_each_key;
 use crate::volumes::launch::var_store;
 use crate::volumes::{Occasion, device_name};
+use blixard_engine::until;
 use blixard_engine_hypervisor::{
     BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec, VcpuState,
 };

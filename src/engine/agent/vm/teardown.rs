@@ -3,7 +3,7 @@
 use super::resources::{Leftovers, Resource};
 use super::seed;
 use crate::AgentShared;
-use crate::condition::Condition;
+use blixard_engine::condition::Condition;
 use blixard_engine_host::HostParts;
 use blixard_engine_hypervisor::qemu::disk_links;
 use blixard_engine_hypervisor::{Hypervisor, HypervisorError, VmProcessId};

@@ -2,7 +2,7 @@
 
 use super::Volumes;
 use crate::options::AgentOptions;
-use crate::secrets::{KeyStore, open_setting};
+use blixard_engine_services::secrets::{KeyStore, open_setting};
 use blixard_engine_state::storage::{CephStorage, is_ceph};
 use blixard_engine_state::{DiskKey, NodeId, State, Vm, VmId, VolumeId};
 use blixard_engine_volumes::ceph::{Pool, PoolLimits};

@@ -2,7 +2,7 @@
 
 use super::Volumes;
 use super::ownership::Holding;
-use crate::follow::until;
+use blixard_engine::until;
 use blixard_engine_state::{Contents, Disk, DiskKey, VmReport, VolumeReport};
 use blixard_engine_volumes::Result;
 use blixard_text::Refusal;

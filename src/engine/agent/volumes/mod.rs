@@ -19,14 +19,13 @@ pub(crate) use fate::{Fate, Occasion};
 pub(crate) use ownership::{Holding, LocalCopy};
 
 use crate::AgentOptions;
-use crate::images::ImageVerifier;
 use crate::lease::renew::LeaseHolder;
-use crate::report::report;
 use crate::vm::resources::{Leftovers, Resource};
-use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
+use blixard_engine::{Engine, report};
 use blixard_engine_host::HostParts;
 use blixard_engine_hypervisor::ROOT_DISK;
+use blixard_engine_services::images::ImageVerifier;
 use blixard_engine_state::{
     Command, Disk, DiskKey, NamedVolume, NodeId, SnapshotId, State, Vm, VmId, VmReport, VolumeId, VolumeReport,
 };

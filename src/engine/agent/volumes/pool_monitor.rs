@@ -3,8 +3,8 @@
 use super::ceph::VOLUME_PREFIX;
 use super::named::parse_directory_name;
 use super::{Occasion, Volumes};
-use crate::follow::{for_each_key, until};
-use crate::report::report;
+use crate::follow::for_each_key;
+use blixard_engine::{report, until};
 use blixard_engine_state::{Command, DiskKey, ObjectKind, State, StorageVerb};
 use blixard_engine_volumes::ceph::{Namespace, Pool};
 use blixard_engine_volumes::{Place, Result, VolumeRef, rbd};

@@ -5,8 +5,8 @@ mod files;
 
 use super::harness::Cluster;
 use crate::quorum_loss::QuorumLog;
-use blixard::engine::agent::{FetchKeys, KeyStore};
 use blixard::engine::log::AppendError;
+use blixard::engine::services::secrets::{FetchKeys, KeyStore};
 use blixard::engine::state::{ArchiveRecord, ENTRY_FORMAT, NodeId};
 use blixard::engine::storage::archive::{Archive, ArchiveOptions, ArchiveStore, MemoryStore};
 use blixard::engine::{Engine, EngineArchive, EngineOptions};

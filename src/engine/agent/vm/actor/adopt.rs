@@ -2,9 +2,9 @@
 //! it.
 
 use super::{VmActor, with_timeout};
-use crate::condition::Condition;
 use crate::record::{VmRecord, is_corrupt};
 use crate::vm::teardown::{SearchScope, release};
+use blixard_engine::condition::Condition;
 use blixard_engine_host::fence_deadline::was_fenced;
 use blixard_engine_hypervisor::{HypervisorError, VmExit};
 use blixard_engine_state::{ActualState, Vm};

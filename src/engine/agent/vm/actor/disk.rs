@@ -1,9 +1,9 @@
 //! An actor's steps for a VM's disk: fetching it from another node, and growing it while the VM runs.
 
 use super::{VmActor, with_timeout};
-use crate::condition::Condition;
 use crate::operations::retry::Retry;
 use crate::operations::transfer;
+use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, ROOT_DISK};
 use blixard_engine_state::{ActualState, DiskKey, DiskMove, Vm, VmReport};
 use tokio_util::sync::CancellationToken;

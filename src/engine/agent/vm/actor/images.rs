@@ -1,7 +1,7 @@
 //! A VM whose image is not on this node yet. The image store fetches it; the actor only waits.
 
 use super::VmActor;
-use crate::condition::Condition;
+use blixard_engine::condition::Condition;
 use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 

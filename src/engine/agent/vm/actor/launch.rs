@@ -2,12 +2,12 @@
 
 use super::owned::OwnedVm;
 use super::{VmActor, with_timeout};
-use crate::condition::Condition;
 use crate::network;
 use crate::vm::decide::assumed_vcpu_state;
 use crate::vm::resume;
 use crate::vm::start::{plan, start};
 use crate::vm::teardown::{SearchScope, remove_record};
+use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
 use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! An actor's steps for a running VM: power off, kill, pause and resume.
 
 use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, sleep_until, with_timeout};
-use crate::condition::Condition;
 use crate::vm::decide::{StopPhase, VcpuChange, grace_ms, vcpu_change};
 use crate::vm::teardown::{SearchScope, kill_processes};
+use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, VcpuState};
 use blixard_engine_state::Vm;
 use futures::FutureExt;

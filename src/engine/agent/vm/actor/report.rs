@@ -2,9 +2,9 @@
 
 use super::VmActor;
 use super::cleanup::kill_message;
-use crate::condition::{Condition, is_condition};
-use crate::report::SHOW_EXIT_DELAY;
 use crate::vm::decide::exit_report;
+use blixard_engine::SHOW_EXIT_DELAY;
+use blixard_engine::condition::{Condition, is_condition};
 use blixard_engine_hypervisor::VmExit;
 use blixard_engine_state::{Command, Vm, VmReport};
 use blixard_text::{Code, Refusal};

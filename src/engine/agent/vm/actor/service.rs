@@ -1,9 +1,9 @@
 //! An actor's steps for a service: waiting for the VMs of `after=`, and following a container's entry point.
 
 use super::VmActor;
-use crate::condition::Condition;
-use crate::follow::until;
 use crate::vm::service::ServiceFollower;
+use blixard_engine::condition::Condition;
+use blixard_engine::until;
 use blixard_engine_state::{ActualState, Vm};
 use blixard_util::task::TaskKind;
 use std::sync::Arc;

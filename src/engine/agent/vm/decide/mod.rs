@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::condition::Condition;
+use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, VcpuState, VmExit};
 use blixard_engine_state::vm::device::{DeviceChange, Plug, PlugPhase};
 use blixard_engine_state::volume::named::VolumeState;

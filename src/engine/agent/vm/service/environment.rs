@@ -13,7 +13,7 @@ use blixard_text::Refusal;
 
 use crate::AgentShared;
 use crate::gateway::trust;
-use crate::secrets::open_secrets;
+use blixard_engine_services::secrets::open_secrets;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Stores its input in memory, as the file `$1` in the directory `$0`.

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 
 use super::ServiceError;
 use crate::AgentShared;
-use crate::follow::until;
+use blixard_engine::until;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 const EXTENT_BYTES_MAX: u64 = 1 << 20;

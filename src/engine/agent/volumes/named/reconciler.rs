@@ -1,10 +1,10 @@
 //! Visits each named volume that has changed: answers its search, does its work, and removes an obsolete copy.
 
 use super::work::Worker;
-use crate::follow::until;
 use crate::operations::retry::Retry;
 use crate::operations::transfer;
 use crate::volumes::{Volumes, search};
+use blixard_engine::until;
 use blixard_engine_state::volume::named::VolumeWork;
 use blixard_engine_state::{DiskKey, NamedVolumes, VolumeId, VolumeReport};
 use blixard_engine_volumes::Result;

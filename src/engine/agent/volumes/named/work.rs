@@ -1,13 +1,13 @@
 //! The work of a named volume: creating, fetching and replacing it, and merging a layer. Each can be repeated.
 
 use super::former::take_over;
-use crate::follow::until;
 use crate::instances::Instances;
 use crate::operations::transfer::{self, OpenRemoteDisk};
 use crate::operations::{clone, write_disk};
 use crate::record::VmRecords;
 use crate::volumes::{Occasion, Volumes, device_name};
 use blixard_engine::storage::blobs;
+use blixard_engine::until;
 use blixard_engine_hypervisor::Instance;
 use blixard_engine_state::volume::named::{VolumeOrigin, VolumeState, VolumeTask, VolumeWork};
 use blixard_engine_state::{ActualState, Disk, DiskKey, SnapshotId, VolumeId, VolumeReport};

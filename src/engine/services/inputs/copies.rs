@@ -2,7 +2,7 @@
 //! are down or leaving, reports lost files and collects garbage.
 
 use super::store::InputStore;
-use crate::report::report;
+use blixard_engine::report;
 use blixard_engine_state::job::stored_input::HeldPart;
 use blixard_engine_state::{Command, InputStep, JobId, NodeId, State};
 use blixard_text::Refusal;

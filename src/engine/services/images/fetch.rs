@@ -3,8 +3,8 @@
 
 use super::error::storage_error;
 use super::store::ImageStore;
-use crate::condition::Condition;
-use crate::report::report;
+use blixard_engine::condition::Condition;
+use blixard_engine::report;
 use blixard_engine::storage::blobs::{BlobPin, BlobWriter};
 use blixard_engine_state::{ActualState, Command, Image, NodeId, VmReport};
 use blixard_text::Refusal;

@@ -44,7 +44,7 @@ const LEGACY_SUFFIXES: [&str; 5] = [
 ];
 
 #[derive(Debug)]
-pub(super) enum Condition {
+pub enum Condition {
     RecordUnreadable { reason: String },
     AdoptionFailed { reason: String },
     PauseFailed { reason: String },
@@ -98,7 +98,7 @@ impl fmt::Display for Condition {
 }
 
 /// Is this stored error a [`Condition`], written by this release or an earlier one?
-pub(super) fn is_condition(error: &str) -> bool {
+pub fn is_condition(error: &str) -> bool {
     PREFIXES.iter().any(|prefix| error.starts_with(prefix))
         || LEGACY_SUFFIXES.iter().any(|suffix| error.ends_with(suffix))
 }

@@ -1,9 +1,8 @@
 //! Verifies stored images. A file is hashed once in the life of the process, and again whenever it has changed.
 
 use super::checksum::hash_file;
-use crate::report::report;
-use blixard_engine::Engine;
 use blixard_engine::storage::blobs;
+use blixard_engine::{Engine, report};
 use blixard_engine_state::{Command, NodeId, Vm};
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -34,12 +33,12 @@ struct Verdict {
 }
 
 impl ImageVerifier {
-    pub(crate) fn new(engine: &Engine, data_dir: &Path) -> ImageVerifier {
+    pub fn new(engine: &Engine, data_dir: &Path) -> ImageVerifier {
         ImageVerifier { engine: engine.clone(), data_dir: data_dir.to_owned(), verdicts: Mutex::default() }
     }
 
     /// Like [`ImageVerifier::verify`], for all imported images of a VM that this node has.
-    pub(crate) async fn verify_all(&self, vm: &Vm, node: NodeId) -> Result<bool, Refusal> {
+    pub async fn verify_all(&self, vm: &Vm, node: NodeId) -> Result<bool, Refusal> {
         let mut are_intact = true;
         for name in vm.wanted_images() {
             let disk = self
@@ -57,7 +56,7 @@ impl ImageVerifier {
     }
 
     /// Returns false after reporting this node's copy as damaged, which makes the store fetch another.
-    pub(crate) async fn verify(&self, name: &str, sha256: &str) -> Result<bool, Refusal> {
+    pub async fn verify(&self, name: &str, sha256: &str) -> Result<bool, Refusal> {
         if !self.is_damaged(sha256).await {
             return Ok(true);
         }
@@ -67,7 +66,7 @@ impl ImageVerifier {
         report(&self.engine, &[lost]).await.map(|()| false)
     }
 
-    pub(crate) fn path(&self, sha256: &str) -> PathBuf {
+    pub fn path(&self, sha256: &str) -> PathBuf {
         blobs::path(&self.data_dir, sha256)
     }
 

@@ -1,6 +1,6 @@
-//! Submits the agent's reports to the log, with retries. An exit that does not commit promptly is shown locally.
+//! Submits this node's reports to the log, with retries. An exit that does not commit promptly is shown locally.
 
-use blixard_engine::Engine;
+use crate::handle::Engine;
 use blixard_engine_state::{Command, Principal};
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
@@ -10,7 +10,7 @@ use std::time::Duration;
 const REPORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// How long an exit may stay hidden while its report is in flight. Readers normally see only committed results, on
 /// which they can act at once, and do not see a failure that is about to be retried.
-pub(super) const SHOW_EXIT_DELAY: Duration = Duration::from_secs(1);
+pub const SHOW_EXIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Submits the commands as one entry. Reports are idempotent, so transient errors are retried until the entry commits.
 /// Any other refusal is returned.
@@ -27,7 +27,7 @@ pub async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal
 }
 
 /// Like [`report`], but retries only the codes that `is_transient` accepts.
-pub(super) async fn report_with_retry(
+pub async fn report_with_retry(
     engine: &Engine,
     commands: &[Command],
     is_transient: fn(Code) -> bool,

@@ -2,7 +2,6 @@
 
 use super::upload::{self, Upload, UploadInput};
 use super::verify::ImageVerifier;
-use crate::options::AgentOptions;
 use crate::secrets::KeyStore;
 use blixard_engine::Engine;
 use blixard_engine::local::vm_disks::VmDisks;
@@ -18,7 +17,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore};
 
@@ -53,6 +52,18 @@ impl ImportId {
     }
 }
 
+/// What an [`ImageStore`] needs from the rest of the node.
+pub struct ImageStoreOptions {
+    pub node: NodeId,
+    /// The user and group under which untrusted files are processed.
+    pub sandbox_ids: Option<(u32, u32)>,
+    pub read_peer: PeerReader,
+    /// Without it, a registry gets no credentials.
+    pub keys: Option<Arc<KeyStore>>,
+    pub disks: Arc<dyn VmDisks>,
+    pub verifier: Arc<ImageVerifier>,
+}
+
 /// The imported images of this node.
 pub struct ImageStore {
     pub(super) engine: Engine,
@@ -72,23 +83,16 @@ pub struct ImageStore {
 }
 
 impl ImageStore {
-    /// Opens the blob store of the data directory. Untrusted files are processed under `sandbox_ids`.
+    /// Opens the blob store of the data directory.
     ///
     /// # Errors
     /// The blob store cannot be opened.
-    pub(crate) fn open(
-        engine: Engine,
-        options: &AgentOptions,
-        sandbox_ids: Option<(u32, u32)>,
-        read_peer: PeerReader,
-        disks: Arc<dyn VmDisks>,
-        verifier: Arc<ImageVerifier>,
-    ) -> io::Result<ImageStore> {
-        let data_dir = &options.data_dir;
+    pub fn open(engine: Engine, data_dir: &Path, options: ImageStoreOptions) -> io::Result<ImageStore> {
+        let ImageStoreOptions { node, sandbox_ids, read_peer, keys, disks, verifier } = options;
         Ok(ImageStore {
             engine,
-            node: options.node,
-            keys: options.key_store.clone(),
+            node,
+            keys,
             blobs: Blobs::open(data_dir)?,
             vms_dir: data_dir.join("vms"),
             sandbox_ids,

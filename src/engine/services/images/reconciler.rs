@@ -6,7 +6,7 @@
 use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
-use crate::report::report;
+use blixard_engine::report;
 use blixard_engine_state::image::{ImageSource, ImportStatus};
 use blixard_engine_state::{Command, Image, ObjectKind, State, Vm};
 use blixard_engine_volumes::dir;

@@ -20,7 +20,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const VARIABLE_BYTES_MAX: usize = 16 << 10;
 
 /// The values for an attempt or a VM. The error is [`AdapterError::Failed`] if another attempt may succeed.
-pub(crate) async fn open_secrets(
+pub async fn open_secrets(
     store: Option<&KeyStore>,
     owner: &str,
     wanted: &[JobSecret],
@@ -54,7 +54,7 @@ async fn open_for_guest(store: &KeyStore, owner: &str, name: &str) -> Result<Pla
 }
 
 /// The value of a secret that this user may use.
-pub(crate) async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Result<Plaintext, Refusal> {
+pub async fn open_secret(store: &KeyStore, user: &str, name: &str) -> Result<Plaintext, Refusal> {
     decrypt(store, &*settled(store, user, name).await?).await
 }
 
