@@ -105,6 +105,9 @@ impl Key {
 pub enum KeyFileError {
     #[error("cannot use the key file {}: {source}", .path.display())]
     Io { path: PathBuf, source: io::Error },
+    /// The blocking task that reads the file has panicked or was cancelled.
+    #[error("cannot use the key file {}: {reason}", .path.display())]
+    Task { path: PathBuf, reason: String },
     #[error(
         "the key file {} is damaged at line {line}: replace it with the output of 'blixard cluster key export', from \
          another node or a saved copy", .path.display()

@@ -16,7 +16,7 @@ pub mod storage;
 mod wait;
 
 pub use blixard_util::chunk_stream::ChunkReader;
-pub use commit::change_watch::ChangeWatch;
+pub use commit::change_watch::{ChangeWatch, EngineStopped};
 pub use commit::metrics::CommitMetrics;
 pub use commit::recovery::{OfflineState, replay_offline_log};
 pub use commit::view::Events;

@@ -19,12 +19,17 @@ use blixard_config::Config;
 use blixard_engine::Engine;
 use blixard_engine_agent::{Agent, AgentError, SetLogFilter};
 use blixard_engine_log::{Log, RaftLog};
+use blixard_engine_services::hooks::send_hooks;
+use blixard_engine_services::images::ImageStore;
+use blixard_engine_services::inputs::InputStore;
+use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{Command, NodeId, Principal};
 use blixard_fs_fuse::FuseMount;
 use blixard_fs_tree::Tree;
 use blixard_text::{Code, Dial};
 use blixard_util::signals::ShutdownSignals;
 use blixard_util::supervisor::{RestartMode, RestartPolicy, Supervisor};
+use futures::TryFutureExt;
 use std::io::Write;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -135,7 +140,7 @@ impl NodeRuntime<'_> {
             bootstrap::create_token(&identity, addresses)
         };
         let read_peer = disk_fetch::peer_reader(engine, ca::node_identity(data_dir));
-        let inputs = blixard_engine_services::inputs::InputStore::open(engine.clone(), node, data_dir, read_peer);
+        let inputs = InputStore::open(engine.clone(), node, data_dir, read_peer);
         let inputs = Arc::new(inputs.map_err(|error| AgentError::Io(data_dir.join("inputs"), error))?);
         if config.images.parent() == Some(&config.data_dir) {
             // A missing directory cannot be watched, so the first image would be found late. `status` reports a
@@ -143,8 +148,7 @@ impl NodeRuntime<'_> {
             let _created = std::fs::create_dir(&config.images);
         }
         let fetch_keys = cluster_keys::fetcher(peer_service.identity.clone());
-        let keys =
-            Arc::new(blixard_engine_services::secrets::KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
+        let keys = Arc::new(KeyStore::new(engine.clone(), node, data_dir, fetch_keys));
         let plan_directories = source::directories(engine, node, ca::node_identity(data_dir));
         let options = blixard_engine_agent::AgentOptions {
             node,
@@ -187,20 +191,19 @@ impl NodeRuntime<'_> {
         server.set_loaded_identity(peer_service.identity.clone());
         server.set_image_store(self.start_image_store(&agent, sandbox_ids)?);
         server.set_input_store(inputs.clone());
-        let reconcile_inputs = move |stop| inputs.clone().run(stop);
+        let reconcile_inputs = move |stop| inputs.clone().run(stop).map_err(String::from);
         supervisor.start("input-store", RestartPolicy::VITAL, reconcile_inputs).map_err(ServeError::Failed)?;
         server.set_key_store(keys.clone());
         plan_directories.connect(&server).map_err(|refusal| ServeError::Failed(refusal.message))?;
         super::backup_plans::start(supervisor, engine, node, &server, keys.clone(), data_dir)
             .map_err(ServeError::Failed)?;
         let (hooks_engine, hooks_keys) = (engine.clone(), keys.clone());
-        let send_hooks =
-            move |stop| blixard_engine_services::hooks::send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop);
-        supervisor.start("hooks", RestartPolicy::VITAL, send_hooks).map_err(ServeError::Failed)?;
+        let run_hooks = move |stop| send_hooks(hooks_engine.clone(), hooks_keys.clone(), stop).map_err(String::from);
+        supervisor.start("hooks", RestartPolicy::VITAL, run_hooks).map_err(ServeError::Failed)?;
         let pruned_engine = engine.clone();
         let prune_history = move |stop| blixard_engine_agent::prune_history(pruned_engine.clone(), stop);
         supervisor.start("history-retention", RestartPolicy::VITAL, prune_history).map_err(ServeError::Failed)?;
-        let reconcile_keys = move |stop| keys.clone().run(stop);
+        let reconcile_keys = move |stop| keys.clone().run(stop).map_err(String::from);
         supervisor.start("cluster-keys", RestartPolicy::VITAL, reconcile_keys).map_err(ServeError::Failed)?;
         start_vital(supervisor, "sleep", &agent, |agent| async move { agent.manage_sleep().await })?;
         let tree: Arc<dyn Tree> = Arc::new(server.clone());
@@ -247,16 +250,12 @@ impl NodeRuntime<'_> {
     }
 
     /// Call it after the agent's first report: garbage collection needs a current state.
-    fn start_image_store(
-        &self,
-        agent: &Agent,
-        sandbox_ids: Option<(u32, u32)>,
-    ) -> Result<Arc<blixard_engine_services::images::ImageStore>, ServeError> {
+    fn start_image_store(&self, agent: &Agent, sandbox_ids: Option<(u32, u32)>) -> Result<Arc<ImageStore>, ServeError> {
         let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data_dir));
         let store = agent.open_image_store(sandbox_ids, read_peer);
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data_dir.join("blobs"), error))?);
         let reconciler = store.clone();
-        let run = move |stop| reconciler.clone().run(stop);
+        let run = move |stop| reconciler.clone().run(stop).map_err(|error| error.to_string());
         self.supervisor.start("image-store", RestartPolicy::VITAL, run).map_err(ServeError::Failed)?;
         Ok(store)
     }

@@ -7,6 +7,18 @@ use tokio::time::Instant;
 /// The shortest interval between wakeups. A change after an idle period is delivered at once.
 const WAKEUP_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
+/// The engine has stopped, so the state no longer changes.
+#[derive(Debug, thiserror::Error)]
+#[error("the engine has stopped")]
+pub struct EngineStopped;
+
+/// A supervised task fails with a text.
+impl From<EngineStopped> for String {
+    fn from(error: EngineStopped) -> String {
+        error.to_string()
+    }
+}
+
 pub struct ChangeWatch {
     newest: watch::Receiver<u64>,
     /// The earliest time of the next wakeup.
@@ -29,11 +41,11 @@ impl ChangeWatch {
     }
 
     /// Waits for an unseen entry and marks it as seen. Cancel-safe. Fails if the engine has stopped.
-    pub async fn changed(&mut self) -> Result<(), String> {
+    pub async fn changed(&mut self) -> Result<(), EngineStopped> {
         if Instant::now() < self.next {
             tokio::time::sleep_until(self.next).await;
         }
-        self.newest.changed().await.map_err(|_| "the engine has stopped".to_owned())?;
+        self.newest.changed().await.map_err(|_| EngineStopped)?;
         self.next = Instant::now() + WAKEUP_INTERVAL_MIN;
         Ok(())
     }

@@ -2,15 +2,14 @@
 //! the host out of the guard's sight.
 
 use super::destination::{check_public, parse_url};
+use super::error::{LocalError, SendError, TransportError};
 use super::payload::{Payload, SigningKey};
-use super::retry::{SendError, parse_retry_after};
+use super::retry::parse_retry_after;
 use blixard_engine_state::hook::HookSpec;
-use blixard_text::duration;
 use blixard_util::blocking;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Url, header};
-use std::error::Error;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -38,7 +37,7 @@ pub(super) struct HookClient {
 }
 
 impl HookClient {
-    pub(super) async fn new(spec: &HookSpec, key: Option<SigningKey>) -> Result<HookClient, String> {
+    pub(super) async fn new(spec: &HookSpec, key: Option<SigningKey>) -> Result<HookClient, LocalError> {
         let url = parse_url(&spec.url, spec.allow_private)?;
         let mut builder = Client::builder()
             .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")))
@@ -53,7 +52,8 @@ impl HookClient {
             builder = builder.tls_certs_only(std::iter::empty::<reqwest::Certificate>());
         }
         // This reads the host's root certificates.
-        let client = blocking::run(move || builder.build().map_err(describe)).await??;
+        let built = blocking::run(move || builder.build()).await.map_err(LocalError::Task)?;
+        let client = built.map_err(|error| LocalError::BuildClient(error.without_url()))?;
         Ok(HookClient { client, url, key, timeout_ms: spec.timeout_ms })
     }
 
@@ -84,20 +84,13 @@ impl HookClient {
         Err(SendError::Status { status, retry_after })
     }
 
-    fn transport_error(&self, error: reqwest::Error) -> SendError {
-        SendError::Transport(if error.is_timeout() {
-            format!("the receiver did not answer within {}", duration::print(self.timeout_ms))
+    fn transport_error(&self, error: reqwest::Error) -> TransportError {
+        if error.is_timeout() {
+            TransportError::RequestTimeout { timeout_ms: self.timeout_ms }
         } else {
-            format!("cannot reach the receiver: {}", describe(error))
-        })
+            TransportError::Request(error.without_url())
+        }
     }
-}
-
-/// The root cause. The errors around it only name the layers of the client.
-fn describe(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -111,7 +104,8 @@ mod tests {
         listener.set_nonblocking(true).unwrap();
         let url = format!("http://localhost:{}/", listener.local_addr().unwrap().port());
         let client = HookClient::new(&HookSpec { url, ..HookSpec::default() }, None).await.unwrap();
-        let message = client.post("id", Payload { headers: Vec::new(), body: Vec::new() }).await.unwrap_err().message();
+        let message =
+            client.post("id", Payload { headers: Vec::new(), body: Vec::new() }).await.unwrap_err().to_string();
         assert!(message.contains("allow-private=yes"), "{message}");
         assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     }

@@ -1,30 +1,29 @@
 //! The rule for where a hook may send: public addresses only, unless an admin has set `allow-private=yes`.
 
+use super::error::UrlError;
 use blixard_engine_state::hook::MAILTO;
 use blixard_text::Refusal;
 use blixard_util::address::is_public;
 use reqwest::Url;
 use std::net::IpAddr;
 
-/// Fails with the reason if the address is not public.
-pub(super) fn check_public(address: IpAddr) -> Result<(), String> {
+pub(super) fn check_public(address: IpAddr) -> Result<(), UrlError> {
     if is_public(address) {
         return Ok(());
     }
-    Err(format!("{address} is a loopback, link-local or private address, which needs an admin's allow-private=yes"))
+    Err(UrlError::NotPublic(address))
 }
 
 /// Parses the URL of a hook. A literal address is checked here, because it never reaches the resolver.
-pub(super) fn parse_url(text: &str, allow_private: bool) -> Result<Url, String> {
-    const FORM: &str = "write https://HOST/PATH, http://HOST/PATH or mailto:ADDRESS";
-    let url = Url::parse(text).map_err(|error| format!("{error}; {FORM}"))?;
-    let host = url.host_str().filter(|_| ["http", "https"].contains(&url.scheme())).ok_or(FORM)?;
+pub(super) fn parse_url(text: &str, allow_private: bool) -> Result<Url, UrlError> {
+    let url = Url::parse(text).map_err(UrlError::Syntax)?;
+    let host = url.host_str().filter(|_| ["http", "https"].contains(&url.scheme())).ok_or(UrlError::NotHttp)?;
     // The parser would silently remove or encode them.
     if text.contains(char::is_whitespace) {
-        return Err("it contains white space; write a space as %20".to_owned());
+        return Err(UrlError::WhiteSpace);
     }
     if url.port() == Some(0) {
-        return Err("the port must be 1 to 65535".to_owned());
+        return Err(UrlError::PortZero);
     }
     if !allow_private && let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
         check_public(address)?;
@@ -67,7 +66,7 @@ mod tests {
     fn a_private_literal_is_recognised_in_any_spelling() {
         for host in ["127.0.0.1", "127.1", "2130706433", "0x7f.0.0.1", "0177.0.0.1", "[::ffff:7f00:1]", "a@10.0.0.1"] {
             let url = format!("http://{host}/hook");
-            assert!(parse_url(&url, false).unwrap_err().contains("allow-private=yes"), "{url}");
+            assert!(parse_url(&url, false).unwrap_err().to_string().contains("allow-private=yes"), "{url}");
             parse_url(&url, true).unwrap();
         }
     }

@@ -3,6 +3,7 @@
 
 mod client;
 mod destination;
+mod error;
 mod mail;
 mod payload;
 mod retry;
@@ -13,7 +14,7 @@ pub use destination::check_hook_url;
 pub use payload::message_id;
 
 use super::secrets::KeyStore;
-use blixard_engine::Engine;
+use blixard_engine::{Engine, EngineStopped};
 use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 ///
 /// # Errors
 /// The engine has ended.
-pub async fn send_hooks(engine: Engine, keys: Arc<KeyStore>, stop: CancellationToken) -> Result<(), String> {
+pub async fn send_hooks(engine: Engine, keys: Arc<KeyStore>, stop: CancellationToken) -> Result<(), EngineStopped> {
     let (mut changes, mut running, mut workers) =
         (engine.coalesced_changes(), BTreeSet::new(), FuturesUnordered::new());
     loop {

@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use super::error::LocalError;
 use super::sentence::Sentence;
 
 const JSON: &str = "application/json";
@@ -59,7 +60,7 @@ pub(super) struct Payload {
 }
 
 impl Payload {
-    pub(super) fn of(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Payload, String> {
+    pub(super) fn of(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Payload, LocalError> {
         let sentence = LazyCell::new(|| Sentence::of(state, hook, &message.content));
         let (content_type, body) = match hook.spec.format {
             HookFormat::CloudEvents => ("application/cloudevents+json", cloud_event(state, hook, id, message)?),
@@ -95,7 +96,7 @@ fn discord(text: &str) -> String {
     json!({"content": content, "allowed_mentions": {"parse": []}, "flags": SUPPRESS_EMBEDS}).to_string()
 }
 
-fn cloud_event(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Vec<u8>, String> {
+fn cloud_event(state: &State, hook: &Hook, id: &str, message: &Message) -> Result<Vec<u8>, LocalError> {
     let own_subject = Subject::Hook(hook.id);
     let (subject, details) = match &message.content {
         Content::Event { event, name, owner } => {
@@ -116,7 +117,7 @@ fn cloud_event(state: &State, hook: &Hook, id: &str, message: &Message) -> Resul
         datacontenttype: "application/json",
         data: Data { description: message.content.description_for(state, &hook.owner), details },
     };
-    serde_json::to_vec(&event).map_err(|error| format!("cannot encode the message: {error}"))
+    serde_json::to_vec(&event).map_err(LocalError::Encode)
 }
 
 pub(super) struct SigningKey(hmac::Key);

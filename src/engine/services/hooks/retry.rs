@@ -1,5 +1,6 @@
 //! The retry policy: whether a failed message is sent again, and when. It is pure: the caller passes the time.
 
+use super::error::SendError;
 use blixard_engine_adapters::breaker::Breaker;
 use blixard_engine_state::hook::FailureAction;
 use blixard_util::backoff::Backoff;
@@ -14,31 +15,6 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// The responses that reject one message. Any other error would strike the following messages too.
 const REJECTIONS: [StatusCode; 3] =
     [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
-
-/// The reason that a delivery failed.
-#[derive(Debug)]
-pub(super) enum SendError {
-    /// Nothing was sent, for example because the secret is locked.
-    Local(String),
-    /// There was no response.
-    Transport(String),
-    Status {
-        status: StatusCode,
-        retry_after: Option<Duration>,
-    },
-}
-
-impl SendError {
-    pub(super) fn message(&self) -> String {
-        match self {
-            SendError::Local(message) | SendError::Transport(message) => message.clone(),
-            SendError::Status { status, .. } if status.is_redirection() => {
-                format!("the receiver answered {status}, and redirects are not followed; set url= to the new location")
-            }
-            SendError::Status { status, .. } => format!("the receiver answered {status}"),
-        }
-    }
-}
 
 /// Parses the value of `Retry-After`: a number of seconds, or a date.
 pub(super) fn parse_retry_after(value: &str, now: SystemTime) -> Option<Duration> {
@@ -68,9 +44,9 @@ impl RetryState {
     ) -> (FailureAction, Instant) {
         // While the breaker is open, each attempt is its probe.
         if self.is_breaker_open() {
-            self.breaker.record_probe(Err(error.message()), now);
+            self.breaker.record_probe(Err(error.to_string()), now);
         } else {
-            self.breaker.record_fault(&error.message(), now);
+            self.breaker.record_fault(&error.to_string(), now);
         }
         let (status, retry_after) = match error {
             SendError::Status { status, retry_after } => (Some(*status), *retry_after),
@@ -94,6 +70,7 @@ impl RetryState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hooks::error::LocalError;
     use FailureAction::{GiveUp, Pause, Retry};
 
     fn answered(status: u16) -> SendError {
@@ -118,7 +95,7 @@ mod tests {
         for (status, action) in [(400, GiveUp), (422, GiveUp), (410, Pause), (301, Retry), (401, Retry), (404, Retry)] {
             assert_eq!(outcomes([answered(status)], None), [(action, 250)], "{status}");
         }
-        let errors = [answered(500), SendError::Local("locked".to_owned()), answered(500), answered(500)];
+        let errors = [answered(500), SendError::Local(LocalError::NoSendmail), answered(500), answered(500)];
         let actions: Vec<_> = outcomes(errors, Some(2)).into_iter().map(|(action, _)| action).collect();
         assert_eq!(actions, [Retry, Retry, GiveUp, Retry]);
     }

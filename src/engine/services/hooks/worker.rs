@@ -2,12 +2,13 @@
 //! delivery does not wait for the log. After a takeover, the uncommitted deliveries are repeated.
 
 use super::client::HookClient;
+use super::error::{LocalError, SendError};
 use super::mail;
 use super::payload::{self, SigningKey};
-use super::retry::{RetryState, SendError};
+use super::retry::RetryState;
 use super::sentence::Sentence;
 use crate::secrets::{KeyStore, open_secret};
-use blixard_engine::{Engine, report};
+use blixard_engine::{Engine, EngineStopped, report};
 use blixard_engine_state::hook::MAILTO;
 use blixard_engine_state::hook::{Failure, FailureAction, Hook, HookVerb, Message};
 use blixard_engine_state::{Command, HookId, SecretId, State};
@@ -26,7 +27,7 @@ pub(super) fn is_sender(engine: &Engine) -> bool {
 }
 
 /// Sends until the hook is deleted or this node is no longer the sender. Fails if the engine has ended.
-pub(super) async fn run(engine: &Engine, keys: &KeyStore, id: HookId) -> Result<(), String> {
+pub(super) async fn run(engine: &Engine, keys: &KeyStore, id: HookId) -> Result<(), EngineStopped> {
     let (progress, positions) = watch::channel(0);
     let worker = Worker { engine, keys, id, progress, session: Session::default() };
     let (ended, ()) = tokio::join!(worker.send_all(), commit_progress(engine, id, positions));
@@ -76,7 +77,7 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    async fn send_all(mut self) -> Result<(), String> {
+    async fn send_all(mut self) -> Result<(), EngineStopped> {
         let mut changes = self.engine.coalesced_changes();
         loop {
             changes.mark_seen();
@@ -116,17 +117,17 @@ impl Worker<'_> {
         }
         let client = match self.session.client.take() {
             Some(client) => client,
-            None => new_client(self.keys, hook).await.map_err(SendError::Local)?,
+            None => new_client(self.keys, hook).await?,
         };
         let client = self.session.client.insert(client);
-        client.post(&id, payload::Payload::of(state, hook, &id, message).map_err(SendError::Local)?).await
+        client.post(&id, payload::Payload::of(state, hook, &id, message)?).await
     }
 
     async fn fail(&mut self, hook: &Hook, position: u64, error: &SendError) {
         let (action, not_before) = self.session.retries.record_failure(error, hook.spec.attempts, Instant::now());
         self.session.not_before = Some(not_before);
         let is_breaker_open = self.session.retries.is_breaker_open();
-        let failure = Failure { position, error: error.message(), is_breaker_open };
+        let failure = Failure { position, error: error.to_string(), is_breaker_open };
         if action != FailureAction::Retry || hook.failure.as_ref() != Some(&failure) {
             submit(self.engine, self.id, HookVerb::Failed { epoch: hook.epoch, failure, action }).await;
         }
@@ -134,10 +135,9 @@ impl Worker<'_> {
 }
 
 /// Fails if the hook has a secret that cannot be used: its messages wait, and are never sent unsigned.
-async fn new_client(keys: &KeyStore, hook: &Hook) -> Result<HookClient, String> {
+async fn new_client(keys: &KeyStore, hook: &Hook) -> Result<HookClient, LocalError> {
     let Some(name) = &hook.spec.secret else { return HookClient::new(&hook.spec, None).await };
-    let value = open_secret(keys, &hook.owner, name).await.map_err(|refusal| refusal.message)?;
-    let malformed = || format!("secret '{name}' is not a key: whsec_ must be followed by base64");
-    let key = SigningKey::parse(&value).ok_or_else(malformed)?;
+    let value = open_secret(keys, &hook.owner, name).await.map_err(LocalError::OpenSecret)?;
+    let key = SigningKey::parse(&value).ok_or_else(|| LocalError::MalformedKey { secret: name.clone() })?;
     HookClient::new(&hook.spec, Some(key)).await
 }

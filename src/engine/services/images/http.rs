@@ -9,6 +9,7 @@ use reqwest::{Client, Response, StatusCode, Url};
 use serde_json::Value;
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,6 +28,30 @@ const METADATA_ADDRESSES: [IpAddr; 4] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
 ];
 
+/// Why a node may not download from a URL.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum UrlError {
+    #[error("it must start with http:// or https://")]
+    NotHttp,
+    #[error("a user name or password would be stored in the log; download the file and upload it")]
+    Credentials,
+    #[error("{0} is a link-local, metadata, multicast or unspecified address")]
+    ForbiddenAddress(IpAddr),
+}
+
+/// Why a redirect is not followed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RedirectError {
+    #[error(transparent)]
+    ParseLocation(<Url as FromStr>::Err),
+    #[error("more than {REDIRECTS_MAX} redirects")]
+    TooMany,
+    #[error("a redirect from HTTPS to HTTP")]
+    Downgrade,
+    #[error(transparent)]
+    Target(UrlError),
+}
+
 /// Parses a URL that a node may download from.
 ///
 /// # Errors
@@ -37,12 +62,12 @@ pub fn parse_url(text: &str) -> Result<Url, Refusal> {
     Ok(url)
 }
 
-fn check_url(url: &Url) -> Result<(), String> {
+fn check_url(url: &Url) -> Result<(), UrlError> {
     if !["http", "https"].contains(&url.scheme()) {
-        return Err("it must start with http:// or https://".to_owned());
+        return Err(UrlError::NotHttp);
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("a user name or password would be stored in the log; download the file and upload it".to_owned());
+        return Err(UrlError::Credentials);
     }
     literal_address(url).map_or(Ok(()), check_address)
 }
@@ -52,26 +77,26 @@ fn literal_address(url: &Url) -> Option<IpAddr> {
 }
 
 /// Private and loopback addresses are allowed: mirrors are there, and only admins choose URLs.
-fn check_address(address: IpAddr) -> Result<(), String> {
+fn check_address(address: IpAddr) -> Result<(), UrlError> {
     let address = address.to_canonical();
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
     if is_link_local || address.is_unspecified() || address.is_multicast() || METADATA_ADDRESSES.contains(&address) {
-        return Err(format!("{address} is a link-local, metadata, multicast or unspecified address"));
+        return Err(UrlError::ForbiddenAddress(address));
     }
     Ok(())
 }
 
-pub(super) fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String> {
+pub(super) fn check_redirect(previous: &[Url], next: &Url) -> Result<(), RedirectError> {
     if previous.len() > REDIRECTS_MAX {
-        return Err(format!("more than {REDIRECTS_MAX} redirects"));
+        return Err(RedirectError::TooMany);
     }
     if next.scheme() == "http" && previous.iter().any(|url| url.scheme() == "https") {
-        return Err("a redirect from HTTPS to HTTP".to_owned());
+        return Err(RedirectError::Downgrade);
     }
-    check_url(next)
+    check_url(next).map_err(RedirectError::Target)
 }
 
 /// Checks the resolved addresses, so that a host name cannot bypass the guard.
@@ -92,7 +117,7 @@ pub(super) enum HttpError {
     #[error("{}{}", with_causes(.0), remedy(.0))]
     Request(reqwest::Error),
     #[error("error following redirect: {0}")]
-    Redirect(String),
+    Redirect(RedirectError),
     /// With the server's explanation, which may be empty.
     #[error("the server answered {0}{1}")]
     Status(StatusCode, String),
@@ -180,7 +205,7 @@ pub(super) async fn get(url: &Url, mut headers: HeaderMap) -> Result<Response, H
         };
         let target = next.join(&String::from_utf8_lossy(location.as_bytes()));
         visited.push(next);
-        next = target.map_err(|error| HttpError::Redirect(error.to_string()))?;
+        next = target.map_err(|error| HttpError::Redirect(RedirectError::ParseLocation(error)))?;
         check_redirect(&visited, &next).map_err(HttpError::Redirect)?;
         if next.origin() != url.origin() {
             headers.remove(AUTHORIZATION);

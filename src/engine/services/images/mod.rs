@@ -21,6 +21,7 @@ mod upload;
 mod verify;
 
 pub use http::parse_url;
+pub use reconciler::ImageStoreError;
 pub use registry::parse_source_url;
 pub use store::{ImageStore, ImageStoreOptions, ImportProgress, PeerReader};
 pub use upload::Upload;

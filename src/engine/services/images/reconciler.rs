@@ -6,7 +6,7 @@
 use super::store::{ImageStore, ImportId};
 use super::upload::UploadInput;
 use super::{fetch, import};
-use blixard_engine::report;
+use blixard_engine::{EngineStopped, report};
 use blixard_engine_state::image::{ImageSource, ImportStatus};
 use blixard_engine_state::{Command, Image, ObjectKind, State, Vm};
 use blixard_engine_volumes::dir;
@@ -31,12 +31,33 @@ enum ImageTask {
     },
 }
 
+/// Why the reconciler has ended.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageStoreError {
+    #[error(transparent)]
+    EngineStopped(#[from] EngineStopped),
+    /// An import or a fetch has panicked.
+    #[error("{0}")]
+    Task(String),
+}
+
+/// Why unused blobs were not removed.
+#[derive(Debug, thiserror::Error)]
+enum SweepError {
+    #[error("{0}")]
+    ListSharedBases(String),
+    #[error(transparent)]
+    ListLocalBases(io::Error),
+    #[error(transparent)]
+    Remove(io::Error),
+}
+
 impl ImageStore {
     /// Reconciles until `stop`.
     ///
     /// # Errors
     /// The engine has ended, or a task has panicked.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), ImageStoreError> {
         let (mut tasks, mut running) = (TaskSet::new(&IMAGE_TASK), BTreeMap::new());
         let mut changes = self.engine.coalesced_changes();
         let mut swept_at = None;
@@ -52,7 +73,7 @@ impl ImageStore {
                 () = self.wake.notified() => {}
                 changed = changes.changed() => changed?,
                 Some((id, ended)) = tasks.join_next() => {
-                    ended?;
+                    ended.map_err(ImageStoreError::Task)?;
                     running.retain(|_, task| task.id() != id);
                     swept_at = None;
                 }
@@ -127,17 +148,10 @@ impl ImageStore {
 
     /// Removes the blobs that no image and no disk refers to, and reports copies whose files are gone.
     async fn sweep(self: &Arc<Self>) {
-        let (store, shared_bases) = (self.clone(), self.disks.shared_bases().await);
+        let (store, shared_bases) =
+            (self.clone(), self.disks.shared_bases().await.map_err(SweepError::ListSharedBases));
         let lost = blocking::run(move || {
-            let collected = store.bases_of_disks(shared_bases).and_then(|mut live| {
-                store.blobs.collect(|| {
-                    live.extend(
-                        store.engine.state().images.iter().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())),
-                    );
-                    live
-                })
-            });
-            if let Err(error) = collected {
+            if let Err(error) = shared_bases.and_then(|bases| store.remove_unused_blobs(bases)) {
                 blixard_util::warn!(%error, "cannot remove unused blobs");
             }
             store.lost_copies()
@@ -150,13 +164,18 @@ impl ImageStore {
         }
     }
 
-    /// The blobs under local and shared overlays. The state does not know the disks that were left behind when the node
-    /// left a cluster or lost part of its log, and they are unreadable without their base.
-    fn bases_of_disks(&self, shared_bases: Result<BTreeSet<String>, String>) -> io::Result<BTreeSet<String>> {
-        let mut bases = shared_bases.map_err(io::Error::other)?;
+    /// The blobs under local and shared overlays stay. The state does not know the disks that were left behind when the
+    /// node left a cluster or lost part of its log, and they are unreadable without their base.
+    fn remove_unused_blobs(&self, shared_bases: BTreeSet<String>) -> Result<(), SweepError> {
         // A missing directory may be on a file system that is not mounted.
-        bases.extend(self.vms_dir.metadata().and_then(|_| dir::bases(&self.vms_dir))?);
-        Ok(bases)
+        let local_bases = self.vms_dir.metadata().and_then(|_| dir::bases(&self.vms_dir));
+        let mut live = shared_bases;
+        live.extend(local_bases.map_err(SweepError::ListLocalBases)?);
+        let collected = self.blobs.collect(|| {
+            live.extend(self.engine.state().images.iter().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())));
+            live
+        });
+        collected.map_err(SweepError::Remove)
     }
 
     fn lost_copies(&self) -> Vec<Command> {

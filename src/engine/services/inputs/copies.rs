@@ -2,7 +2,7 @@
 //! are down or leaving, reports lost files and collects garbage.
 
 use super::store::InputStore;
-use blixard_engine::report;
+use blixard_engine::{EngineStopped, report};
 use blixard_engine_state::job::stored_input::HeldPart;
 use blixard_engine_state::{Command, InputStep, JobId, NodeId, State};
 use blixard_text::Refusal;
@@ -28,7 +28,7 @@ impl InputStore {
     ///
     /// # Errors
     /// The engine has ended.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), EngineStopped> {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             ended = self.copy_staged_parts() => ended,
@@ -37,7 +37,7 @@ impl InputStore {
     }
 
     /// Tries each staged part once. After a failure the writer stages it again, for this node or another.
-    async fn copy_staged_parts(&self) -> Result<(), String> {
+    async fn copy_staged_parts(&self) -> Result<(), EngineStopped> {
         let mut changes = self.engine.coalesced_changes();
         let (mut fetches, mut tried) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
@@ -81,7 +81,7 @@ impl InputStore {
         report(&self.engine, &[Command::JobInputStore { job, step: InputStep::Copies { hashes, present } }]).await
     }
 
-    async fn maintain(self: &Arc<Self>) -> Result<(), String> {
+    async fn maintain(self: &Arc<Self>) -> Result<(), EngineStopped> {
         let (mut changes, mut backoff) = (self.engine.coalesced_changes(), REPAIR_BACKOFF);
         loop {
             let mut seen = self.engine.state();

@@ -42,6 +42,24 @@ impl Drop for PartPin<'_> {
     }
 }
 
+/// Why another node did not supply a part.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("it is down")]
+    NodeDown,
+    #[error("timed out")]
+    TimedOut,
+    #[error(transparent)]
+    Read(Refusal),
+    #[error("its copy ended early")]
+    Truncated,
+    #[error(transparent)]
+    Verify(io::Error),
+    /// The blocking task that verifies the part has panicked or was cancelled.
+    #[error("{0}")]
+    Task(String),
+}
+
 /// The result of [`read_input`].
 pub enum InputRead {
     /// The next bytes, at most one part.
@@ -101,9 +119,9 @@ impl InputStore {
         for (node, name, is_live) in others {
             let fetched = match is_live {
                 true => tokio::time::timeout(FETCH_TIMEOUT, self.fetch(job, &held.part, node)).await,
-                false => Ok(Err("it is down".to_owned())),
+                false => Ok(Err(FetchError::NodeDown)),
             };
-            match fetched.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
+            match fetched.unwrap_or(Err(FetchError::TimedOut)) {
                 Ok(data) => return Ok(data),
                 Err(reason) => reasons.push(format!("node '{name}': {reason}")),
             }
@@ -162,14 +180,15 @@ impl InputStore {
         None
     }
 
-    async fn fetch(&self, job: JobId, part: &InputPart, node: NodeId) -> Result<Bytes, String> {
+    async fn fetch(&self, job: JobId, part: &InputPart, node: NodeId) -> Result<Bytes, FetchError> {
         let mut chunks = (self.read_peer)(node, format!("jobs/{job}/in"), part.start);
         let mut data = BytesMut::new();
         while (data.len() as u64) < part.bytes {
-            let chunk = chunks.try_next().await.map_err(|refusal| refusal.message)?;
-            data.extend_from_slice(&chunk.ok_or("its copy ended early")?);
+            let chunk = chunks.try_next().await.map_err(FetchError::Read)?;
+            data.extend_from_slice(&chunk.ok_or(FetchError::Truncated)?);
         }
         let (data, part) = (data.freeze(), part.clone());
-        blocking::run(move || inputs::verify(data, &part)).await?.map_err(|error| error.to_string())
+        let verified = blocking::run(move || inputs::verify(data, &part)).await.map_err(FetchError::Task)?;
+        verified.map_err(FetchError::Verify)
     }
 }

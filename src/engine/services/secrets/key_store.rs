@@ -184,9 +184,9 @@ impl KeyStore {
 
     async fn read(&self) -> Result<KeyRing, KeyFileError> {
         let path = self.path.clone();
-        let read = blocking::run(move || KeyRing::read_or_empty(&path)).await.unwrap_or_else(|reason| {
-            Err(KeyFileError::Io { path: self.path.clone(), source: std::io::Error::other(reason) })
-        });
+        let read = blocking::run(move || KeyRing::read_or_empty(&path))
+            .await
+            .unwrap_or_else(|reason| Err(KeyFileError::Task { path: self.path.clone(), reason }));
         self.set_fault(read.as_ref().err().map(ToString::to_string));
         read
     }

@@ -4,6 +4,7 @@
 use super::envelope;
 use super::key_store::KeyStore;
 use super::state_envelope::StateKey;
+use blixard_engine::EngineStopped;
 use blixard_engine::keyring::{Key, KeyRing};
 use blixard_engine_state::{Command, NodeId, ObjectKind, Principal, Reply, State, TofuVerb};
 use blixard_text::Refusal;
@@ -29,14 +30,14 @@ impl KeyStore {
     ///
     /// # Errors
     /// The engine has ended.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), EngineStopped> {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
             ended = self.reconcile() => ended,
         }
     }
 
-    async fn reconcile(&self) -> Result<(), String> {
+    async fn reconcile(&self) -> Result<(), EngineStopped> {
         let (mut changes, mut backoff) = (self.engine.coalesced_changes(), RETRY_BACKOFF);
         loop {
             let seen = inputs_of(&self.engine.state());
