@@ -43,6 +43,11 @@ impl Program {
     }
 }
 
+/// True if both threads belong to one process. FUSE identifies a caller by its thread.
+pub(super) fn is_same_process(thread: u32, other: u32) -> bool {
+    std::path::Path::new(&format!("/proc/{thread}/task/{other}")).exists()
+}
+
 /// True if the process is `rmdir` and is to remove `name`, rather than something below it.
 pub(super) fn is_removing(pid: u32, name: &[u8]) -> bool {
     let arguments = || std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

@@ -52,7 +52,7 @@ impl Shared {
         if let Some(size) = growing.reported_size() {
             return Some(size);
         }
-        // Node calls fstat(2) from another thread, which cannot be matched to this open, and stops at a short read.
+        // The reader may have the size from a stat before its open, and stop at a short read.
         *self.first_size.get_or_init(|| async { StreamRequest::Size.measure(&*self.handle).await.ok() }).await
     }
 

@@ -4,7 +4,7 @@
 //! fstat(2) is for, so it is matched by the caller. A stat without an open file gets an estimate.
 
 use super::mountable::{Attributes, Mountable};
-use super::program::Program;
+use super::program::{Program, is_same_process};
 use super::short_stream::{READ_BYTES, Reader, Samples, ShortStream};
 use blixard_fs_tree::{Completion, Handle, OpenMode, Sizing, StreamRequest};
 use blixard_text::{Code, Refusal};
@@ -192,15 +192,17 @@ pub(super) fn with_estimate(
     Completion::Later(Box::pin(async move {
         let file = found.resolve().await?;
         let Some(sizing) = missing_size(&*mounted, reader, file) else { return Ok(file) };
-        let is_read_whole = matches!(sizing, Sizing::Short | Sizing::Sample | Sizing::Long);
-        let must_be_exact = is_read_whole && Program::of(reader.pid) == Program::Archiver;
+        // A generated stream has no exact size before its open.
+        let must_be_exact = sizing != Sizing::Generated && Program::of(reader.pid) == Program::Archiver;
         if sizing == Sizing::Long && !must_be_exact {
             return Ok(file);
         }
         let limit = if must_be_exact { COUNT_TIMEOUT } else { ESTIMATE_TIMEOUT };
         let size = match tokio::time::timeout(limit, estimate(&*mounted, &samples, reader, sizing)).await {
             Ok(Ok(size)) => size,
-            Ok(Err(refusal)) if refusal.code == Code::Unsupported => 0,
+            Ok(Err(NoSize::Refused(refusal))) if refusal.code == Code::Unsupported => 0,
+            // With any made-up size, the caller would stop before the error, and take that part for the whole.
+            Ok(Err(NoSize::CutShort(refusal))) if must_be_exact => return Err(refusal),
             Err(_elapsed) if must_be_exact => return Err(Refusal::timed_out("timed out: the file has no size yet")),
             // `ls -l` must not fail.
             _ => UNKNOWN_BYTES,
@@ -214,21 +216,37 @@ fn missing_size(mounted: &dyn Mountable, reader: Reader, file: Attributes) -> Op
     if may_be_stream && file.mode & 0o444 != 0 { mounted.sizing(reader.uid, reader.inode) } else { None }
 }
 
-async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, sizing: Sizing) -> Result<u64, Refusal> {
+/// Why a stream could not be measured.
+enum NoSize {
+    /// A reader gets this error before any data, or when fstat(2) measures its open file.
+    Refused(Refusal),
+    /// A reader gets this error after some data.
+    CutShort(Refusal),
+}
+
+async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, sizing: Sizing) -> Result<u64, NoSize> {
     let mode = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
-    let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await?.handle;
+    let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await.map_err(NoSize::Refused)?.handle;
     match sizing {
-        Sizing::Growing | Sizing::Generated => StreamRequest::SizeEstimate.measure(&*handle).await,
+        Sizing::Growing | Sizing::Generated => {
+            StreamRequest::SizeEstimate.measure(&*handle).await.map_err(NoSize::Refused)
+        }
         Sizing::Sample => {
             let sample = ShortStream::new(handle);
-            StreamRequest::Size.measure(&sample).await.inspect(|_| samples.keep(reader, sample))
+            let size = StreamRequest::Size.measure(&sample).await.map_err(NoSize::Refused)?;
+            samples.keep(reader, sample);
+            Ok(size)
         }
         Sizing::Short | Sizing::Long => {
             let mut size = 0;
-            while let count @ 1.. = handle.read(size, READ_BYTES).resolve().await?.len() {
-                size += count as u64;
+            loop {
+                match handle.read(size, READ_BYTES).resolve().await {
+                    Ok(part) if part.is_empty() => return Ok(size),
+                    Ok(part) => size += part.len() as u64,
+                    Err(refusal) if size == 0 => return Err(NoSize::Refused(refusal)),
+                    Err(refusal) => return Err(NoSize::CutShort(refusal)),
+                }
             }
-            Ok(size)
         }
     }
 }
@@ -254,11 +272,14 @@ impl MeasuredStreams {
         self.table().remove(&(inode, fh))
     }
 
-    /// The newest open by this thread. Failing that, for a stream whose estimate is inexact, the newest by this user:
-    /// the descriptor may come from another thread or a parent.
+    /// The newest open by this thread, or else by its process: Node calls fstat(2) from any thread of a pool. Failing
+    /// that, for a stream whose estimate is inexact, the newest by this user: the descriptor may come from a parent.
     pub(super) fn of_caller(&self, inode: u64, uid: u32, pid: u32) -> Option<Arc<MeasuredStream>> {
-        let table = self.table();
-        let opens = || table.range((inode, 0)..=(inode, u64::MAX)).rev().map(|(_, open)| open).filter(|o| o.uid == uid);
-        opens().find(|open| open.pid == pid).or_else(|| opens().find(|open| open.sizing == Sizing::Generated)).cloned()
+        let mut opens =
+            Vec::from_iter(self.table().range((inode, 0)..=(inode, u64::MAX)).rev().map(|(_, open)| open.clone()));
+        opens.retain(|open| open.uid == uid);
+        let own = opens.iter().find(|open| open.pid == pid);
+        let own = own.or_else(|| opens.iter().find(|open| is_same_process(open.pid, pid)));
+        own.or_else(|| opens.iter().find(|open| open.sizing == Sizing::Generated)).cloned()
     }
 }

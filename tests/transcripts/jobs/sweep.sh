@@ -62,9 +62,20 @@ $ id=$(blixard run true every=1h); grep ^every jobs/$id/status; blixard cancel $
 every 1h
 
 # A job whose dependency has failed already takes no input. A retry would wait for that for ever.
-$ cd /; first=$(blixard run false); fails blixard wait $first > /dev/null
+$ tree=$PWD; cd /; first=$(blixard run false); fails blixard wait $first > /dev/null
 $ echo text | blixard run cat --stdin count=2 after=$first 2>&1 > /dev/null
 blixard: warning: job ... was cancelled before it had all its input...
 $ fails blixard job retry $first dependents=yes 2>&1; fails blixard job retry $((first + 1)) 2>&1
 ...it was cancelled before its input had arrived...
 ...its input came too late...
+
+# A program that reads no further than the size must not take the first members for the whole array.
+$ cd $tree; copy=$(mktemp); id=$(blixard run 'seq 5000 | tee result' count=3); blixard wait $id > /dev/null
+# Like Node's readFile, this asks for the size in another thread than the one that has opened the file.
+$ read_all='import os, sys, multiprocessing.pool as p; f = os.open(sys.argv[1], 0)'
+$ read_all+='; print(len(os.read(f, p.ThreadPool(1).apply(os.fstat, [f]).st_size)))'
+$ python3 -c "$read_all" jobs/$id/out; rmdir jobs/$((id + 3)); fails python3 -c "$read_all" jobs/$id/out 2> /dev/null
+71679
+$ for file in get out; do fails tar cf $copy jobs/$id/$file 2> /dev/null; fails rsync jobs/$id/$file $copy 2> /dev/null; done
+$ add='import sys, tarfile; tarfile.open(sys.argv[1], "w").add(sys.argv[2])'
+$ for file in get out; do fails python3 -c "$add" $copy jobs/$id/$file 2> /dev/null; done; rm $copy
