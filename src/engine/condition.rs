@@ -105,12 +105,13 @@ pub fn is_condition(error: &str) -> bool {
 
 /// Is the VM paused because its host has refused a write?
 pub fn is_write_blocked(vm: &Vm) -> bool {
-    vm.actual == ActualState::Paused && vm.error.as_deref().is_some_and(|error| error.starts_with(WRITE_FAILED))
+    vm.power.actual == ActualState::Paused
+        && vm.power.error.as_deref().is_some_and(|error| error.starts_with(WRITE_FAILED))
 }
 
 /// Why the last attempt to grow the VM's disk has failed. Its node tries again.
 pub fn growth_problem(vm: &Vm) -> Option<&str> {
-    vm.error.as_deref()?.strip_prefix(GROW_FAILED)
+    vm.power.error.as_deref()?.strip_prefix(GROW_FAILED)
 }
 
 #[cfg(test)]

@@ -4,8 +4,7 @@
 use crate::operator::id_of;
 use crate::world::World;
 use blixard::engine::agent::OpenRemoteDisk;
-use blixard::engine::hypervisor::LaunchSpec;
-use blixard::engine::hypervisor::ROOT_DISK;
+use blixard::engine::hypervisor::{LaunchSpec, ROOT_DISK};
 use blixard::engine::state::{Disk, DiskKey, SnapshotId, VmId, VolumeId};
 use blixard::engine::volumes::MemoryDriver;
 use blixard::engine::volumes::memory::{MemoryStorage, MemoryVolume};
@@ -219,7 +218,7 @@ impl DiskModel {
             return;
         }
         let newest = self.newest.insert((DiskKey::Root(vm.id), vm.volume.id.since), self.writes);
-        if vm.generation == machine.generation && newest.is_some() && newest != found {
+        if vm.power.generation == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
             world.violation(format!(

@@ -193,8 +193,10 @@ impl Reference {
         }
         match command {
             Command::VmReport { vm, report: VmReport::Migration { id, .. }, .. } => {
-                let (pending, from) = (before.vms.get(*vm).filter(|vm| vm.is_in_migration(*id)), entry.id.node);
-                let is_party = pending.is_some_and(|vm| [vm.node, vm.migration_target()].contains(&Some(from)));
+                let (pending, from) =
+                    (before.vms.get(*vm).filter(|vm| vm.operations.is_in_migration(*id)), entry.id.node);
+                let is_party =
+                    pending.is_some_and(|vm| [vm.power.node, vm.operations.migration_target()].contains(&Some(from)));
                 if !is_party && *reply != Reply::Unchanged {
                     world.violation(format!("entry {seq}: node {from} changed vm {vm} outside migration {id}"));
                 }
@@ -203,12 +205,12 @@ impl Reference {
             Command::VmReport { report: VmReport::VolumeSearched { .. }, .. } => {}
             // Any node wakes a VM, but only a sleeping one.
             Command::VmReport { vm, report: VmReport::Wake, .. }
-                if *reply == Reply::Unchanged || before.vms.get(*vm).is_some_and(|vm| vm.is_asleep()) => {}
+                if *reply == Reply::Unchanged || before.vms.get(*vm).is_some_and(|vm| vm.power.is_asleep()) => {}
             // An operation outlasts a restart, so its generation does not matter.
             Command::VmReport { vm, report: VmReport::DiskJob { .. } | VmReport::Irreversible { .. }, .. }
-                if before.vms.get(*vm).is_some_and(|vm| vm.node == Some(entry.id.node)) => {}
+                if before.vms.get(*vm).is_some_and(|vm| vm.power.node == Some(entry.id.node)) => {}
             Command::VmReport { vm, generation, .. } => {
-                let known = before.vms.get(*vm).map(|vm| (vm.generation, vm.node));
+                let known = before.vms.get(*vm).map(|vm| (vm.power.generation, vm.power.node));
                 if known != Some((*generation, Some(entry.id.node))) {
                     world.violation(format!(
                         "entry {seq}: a report about generation {generation} of vm {vm} from node {} was accepted; \

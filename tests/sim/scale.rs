@@ -258,8 +258,9 @@ impl LargeCluster {
         self.run_until("all running", |cluster, state| {
             let is_there =
                 |id: Option<NodeId>| id.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live());
-            let mut started = state.vms.iter().filter(|vm| vm.generation > 0);
-            started.all(|vm| vm.actual == ActualState::Running && is_there(vm.node)) && cluster.processes_match(state)
+            let mut started = state.vms.iter().filter(|vm| vm.power.generation > 0);
+            started.all(|vm| vm.power.actual == ActualState::Running && is_there(vm.power.node))
+                && cluster.processes_match(state)
         })
     }
 
@@ -270,7 +271,8 @@ impl LargeCluster {
         let of_voters = running.into_iter().map(|(host, vm, _)| (VmId(vm), NodeId(host as u64 + 1)));
         let actual: BTreeMap<VmId, NodeId> =
             self.workers.processes().iter().map(|(vm, node)| (*vm, *node)).chain(of_voters).collect();
-        let expected = state.vms.iter().filter(|vm| vm.is_active()).map(|vm| (vm.id, vm.node.unwrap_or(NodeId(0))));
+        let expected =
+            state.vms.iter().filter(|vm| vm.power.is_active()).map(|vm| (vm.id, vm.power.node.unwrap_or(NodeId(0))));
         voters > 0 && actual == expected.collect()
     }
 

@@ -56,7 +56,7 @@ fn a_new_vm_is_pinned_to_its_image_and_takes_its_defaults() {
     let mut cluster = with_images();
     let vm = cluster.create_vm(with_image("debian"));
     let vm = cluster.expect_vm(vm);
-    assert_eq!(vm.boot.as_ref().unwrap().sha256, "a".repeat(64));
+    assert_eq!(vm.boot.image.as_ref().unwrap().sha256, "a".repeat(64));
     assert_eq!((vm.spec.disk_bytes, vm.spec.firmware), (Some(100 * MIB), Some(Firmware::Uefi)));
     let (default, small) = (
         cluster.create_vm(with_image("installer")),
@@ -124,7 +124,10 @@ fn a_disk_is_written_by_one_writer_while_its_vm_is_stopped() {
     let vm = cluster.create_vm(with_image("debian"));
     assert_eq!(cluster.submit_err(user("bob"), verb(vm, VmVerb::PlaceDisk)).0, Code::Denied);
     cluster.verb(vm, VmVerb::PlaceDisk).unwrap();
-    assert_eq!((cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).actual), (Some(NODE), ActualState::Stopped));
+    assert_eq!(
+        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).power.actual),
+        (Some(NODE), ActualState::Stopped)
+    );
 
     cluster.report(vm, write(DiskWriteStatus::Writing)).unwrap();
     assert!(!cluster.expect_vm(vm).is_settled());
@@ -134,7 +137,7 @@ fn a_disk_is_written_by_one_writer_while_its_vm_is_stopped() {
         Principal::Agent,
         Command::VmReport { vm: VmId(vm), generation: 0, report: write(DiskWriteStatus::Done) },
     );
-    assert!(!cluster.expect_vm(vm).is_disk_being_written());
+    assert!(!cluster.expect_vm(vm).operations.is_disk_being_written());
     assert_eq!(cluster.report(vm, write(DiskWriteStatus::Writing)).unwrap_err().code, Code::Busy);
 }
 

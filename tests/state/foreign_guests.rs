@@ -2,6 +2,7 @@
 
 use crate::boot::add_images;
 use crate::cluster::{Cluster, spec};
+use blixard::engine::state::vm::generation_id;
 use blixard::engine::state::{Firmware, SpecChanges, VmReport, VmSpec, VmVerb};
 use blixard::text::Code;
 use std::net::IpAddr;
@@ -25,12 +26,12 @@ fn qemu_ga_makes_a_guest_ready_until_it_resets_or_our_agent_answers() {
         cluster.report(vm, VmReport::QemuGaReady).unwrap();
         cluster.report(vm, VmReport::GuestAddresses(addresses.clone())).unwrap();
         let ready = cluster.expect_vm(vm);
-        assert!(ready.is_ready() && !ready.run.guest_ready);
-        assert_eq!(*ready.run.guest_addresses, addresses[..16]);
+        assert!(ready.is_ready() && !ready.power.run.guest_ready);
+        assert_eq!(*ready.power.run.guest_addresses, addresses[..16]);
 
         cluster.report(vm, ending).unwrap();
         cluster.report(vm, VmReport::GuestAddresses(addresses.clone())).unwrap();
-        assert!(!cluster.expect_vm(vm).is_ready() && cluster.expect_vm(vm).run.guest_addresses.is_empty());
+        assert!(!cluster.expect_vm(vm).is_ready() && cluster.expect_vm(vm).power.run.guest_addresses.is_empty());
     }
     // Now only the result of cloud-init counts.
     cluster.report(vm, VmReport::QemuGaReady).unwrap();
@@ -62,7 +63,7 @@ fn a_uuid_changes_only_smbios_and_only_at_the_next_start() {
     let vm = cluster.running_vm(disk_image());
     let ids = |cluster: &Cluster| {
         let (vm, state) = (cluster.expect_vm(vm), &cluster.state);
-        (vm.uuid(state), vm.instance_id(state), vm.generation_id(state))
+        (vm.uuid(state), vm.instance_id(state), generation_id(&vm, state))
     };
     let before = ids(&cluster);
     set(&mut cluster, vm, SpecChanges { uuid: Some(UUID.into()), ..SpecChanges::default() });
@@ -77,7 +78,7 @@ fn only_the_new_hardware_has_a_generation_id_and_no_two_vms_share_one() {
     let mut cluster = add_images(Cluster::new());
     let [old, first, second] = [Some(2), None, None].map(|hardware| {
         let vm = cluster.create_vm(VmSpec { hardware, ..disk_image() });
-        cluster.expect_vm(vm).generation_id(&cluster.state)
+        generation_id(&cluster.expect_vm(vm), &cluster.state)
     });
     assert!(old.is_none() && first.is_some() && first != second);
 }

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, NODE, new_vm, node_up, spec, user};
 use blixard::engine::state::HealthState::{Degraded, Healthy, Unhealthy, Unknown};
 use blixard::engine::state::rules::RULES_MONITORING;
-use blixard::engine::state::vm::{HEALTH_RESTARTS_MAX, STABLE_UPTIME_MS};
+use blixard::engine::state::vm::{HEALTH_RESTARTS_MAX, STABLE_UPTIME_MS, is_left_unhealthy};
 use blixard::engine::state::{
     Command, HealthCheck, HealthState, NodePart, NodeProblem, OnUnhealthy, Principal, Reply, SpecChanges, State,
     VmReport, VmSpec, VmVerb,
@@ -89,7 +89,7 @@ fn a_vm_that_keeps_failing_is_left_alone_until_it_recovers_or_a_user_acts() {
         report(&mut exhausted, 1, Healthy);
         assert!(fail(&mut exhausted));
     }
-    assert!(!fail(&mut exhausted) && exhausted.expect_vm(1).is_left_unhealthy());
+    assert!(!fail(&mut exhausted) && is_left_unhealthy(&exhausted.expect_vm(1)));
     assert!(exhausted.events.last().unwrap().kind.to_string().starts_with("unhealthy and left alone after 5 restarts"));
     let remedies: [fn(&mut Cluster); 3] = [
         |cluster| {
@@ -106,7 +106,7 @@ fn a_vm_that_keeps_failing_is_left_alone_until_it_recovers_or_a_user_acts() {
         let mut cluster = exhausted.clone();
         remedy(&mut cluster);
         assert!(fail(&mut cluster), "remedy {index}");
-        assert_eq!(cluster.expect_vm(1).health_restarts(), 1);
+        assert_eq!(cluster.expect_vm(1).power.health_restarts(), 1);
     }
     set(&mut exhausted, SpecChanges { on_unhealthy: Some(OnUnhealthy::Nothing), ..Default::default() });
     assert!(!fail(&mut exhausted));

@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, user};
 use crate::services::{assert_refused, changes, running, set, with, with_containers};
 use crate::snapshots::{finish, take_all};
 use blixard::engine::state::image::{ImportReport, ImportRequest};
+use blixard::engine::state::vm::next_start;
 use blixard::engine::state::{Command, DiskFormat, DiskImage, Firmware, Principal, Reply, VmReport, VmVerb};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -124,7 +125,7 @@ fn a_revert_returns_to_the_replaced_version() {
     boot(&mut cluster, vm);
     take_all(&mut cluster, vm, &["old"]);
     update(&mut cluster, '1');
-    assert_eq!(cluster.expect_vm(vm).next_start(cluster.state.rules()), None);
+    assert_eq!(next_start(&cluster.expect_vm(vm), cluster.state.rules()), None);
     cluster.submit_ok(user("root"), set(vm, changes("image=a")));
     cluster.verb(vm, VmVerb::Revert { name: "old".into(), with_image: true }).unwrap();
     finish(&mut cluster, vm);

@@ -5,8 +5,7 @@ use crate::model::{Model, ModelVm};
 use crate::steps::Step;
 use crate::table::{rows, sections};
 use crate::transitions::{errno, row_of};
-use blixard::engine::state::LOCKED_OUT_USER;
-use blixard::engine::state::{Principal, Vm};
+use blixard::engine::state::{LOCKED_OUT_USER, Principal, Vm};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{FileFailurePersistence, RngAlgorithm, TestRng, TestRunner};
@@ -18,15 +17,15 @@ fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
         spec: (*vm.spec).clone(),
         owner: vm.owner.to_string(),
         row: row_of(vm),
-        generation: vm.generation,
+        generation: vm.power.generation,
         version: vm.version,
         ip: vm.ip.unwrap(),
-        allocated_bytes: vm.run.allocated_bytes,
-        placed: vm.node.is_some(),
-        failures: vm.retries.failures,
-        ready: vm.run.guest_ready,
-        started_ms: vm.run.started.map(|at| at.millis()),
-        stop_grace_ms: vm.run.stop_grace_ms,
+        allocated_bytes: vm.power.run.allocated_bytes,
+        placed: vm.power.node.is_some(),
+        failures: vm.power.retries.failures,
+        ready: vm.power.run.guest_ready,
+        started_ms: vm.power.run.started.map(|at| at.millis()),
+        stop_grace_ms: vm.power.run.stop_grace_ms,
     };
     cluster.state.vms.iter().map(|vm| (vm.id.0, model(vm))).collect()
 }

@@ -5,8 +5,8 @@ use crate::reschedule::{expire_lease, node_report, placed_at, three_nodes};
 use crate::secrets::with_token;
 use crate::snapshots::{fail, finish, take_all};
 use blixard::engine::state::image::{ContainerInfo, ImportReport, ImportRequest};
-use blixard::engine::state::vm::ServiceStatus;
 use blixard::engine::state::vm::file_systems::FileSystem;
+use blixard::engine::state::vm::{ServiceStatus, needs_health_restart, service_state, wanted_images};
 use blixard::engine::state::{
     ActualState, Command, DiskFormat, DiskImage, Firmware, Principal, Reply, Role, SpecChanges, VmId, VmReport, VmSpec,
     VmVerb, VolumeChanges, VolumeSource,
@@ -127,7 +127,7 @@ fn a_failed_service_is_restarting_until_it_is_steady() {
     ] {
         cluster.report(id, report).unwrap();
         let vm = cluster.expect_vm(id);
-        assert_eq!((vm.service_state(), vm.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
+        assert_eq!((service_state(&vm), vm.power.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
     }
 }
 
@@ -148,7 +148,7 @@ fn a_change_of_image_is_guarded_and_keeps_the_first_image() {
     cluster.verb(vm, VmVerb::Restart).unwrap();
     let vm = cluster.expect_vm(vm);
     assert_eq!(["a", "b", "c"].map(|name| vm.uses_image(name)), [true, true, false]);
-    assert!(vm.wanted_images().all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
+    assert!(wanted_images(&vm).all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn a_failover_does_not_wait() {
     let app = placed_at(&mut cluster, "beta", with("after=db ha=restart"));
     expire_lease(&mut cluster, 2);
     let vm = cluster.expect_vm(app);
-    assert_eq!((vm.actual, vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
+    assert_eq!((vm.power.actual, vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
     node_report(&mut cluster, app, VmReport::Started { pid: 7 }).unwrap();
     assert_eq!(cluster.expect_vm(app).awaited_vm(&cluster.state), Some("db"));
 }
@@ -284,7 +284,7 @@ fn a_file_system_is_logged_when_it_changes_and_has_one_event_when_it_fills() {
         assert_eq!(cluster.report(vm, VmReport::FileSystems(vec![one.clone(), one])), Ok(reply));
         assert_eq!(cluster.events.first().map(|event| event.kind.to_string()).as_deref(), event);
     }
-    assert!(!cluster.expect_vm(vm).needs_health_restart());
+    assert!(!needs_health_restart(&cluster.expect_vm(vm)));
     cluster.report(vm, VmReport::Failed { message: "no space".into(), may_retry: true }).unwrap();
-    assert!(matches!(cluster.expect_vm(vm).file_systems(), [FileSystem { is_full: true, .. }]));
+    assert!(matches!(cluster.expect_vm(vm).power.file_systems(), [FileSystem { is_full: true, .. }]));
 }

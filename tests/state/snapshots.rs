@@ -126,13 +126,16 @@ fn a_revert_kills_the_vm_and_starts_it_afterwards_even_on_a_cordoned_node() {
     cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
     cluster.verb(1, revert("a")).unwrap();
     make_irreversible(&mut cluster, 1, OperationKind::Revert);
-    assert_eq!((cluster.expect_vm(1).actual, cluster.expect_vm(1).run.stop_grace_ms), (ActualState::Stopping, 0));
+    assert_eq!(
+        (cluster.expect_vm(1).power.actual, cluster.expect_vm(1).power.run.stop_grace_ms),
+        (ActualState::Stopping, 0)
+    );
     assert_refused(&mut cluster, 1, remove("a"), Code::Busy, "reverting to snapshot a");
     cluster.report(1, VmReport::Ended).unwrap();
     assert_eq!(cluster.report(1, VmReport::Started { pid: 5 }).unwrap_err().code, Code::Invalid);
     finish(&mut cluster, 1);
     cluster.report(1, VmReport::Started { pid: 5 }).unwrap();
-    assert_eq!((cluster.expect_vm(1).actual, cluster.expect_vm(1).generation), (ActualState::Running, 2));
+    assert_eq!((cluster.expect_vm(1).power.actual, cluster.expect_vm(1).power.generation), (ActualState::Running, 2));
     assert_eq!(chain(&cluster, 1), "a:ready b:ready");
 }
 
@@ -170,7 +173,7 @@ fn a_job_outlives_a_stop_but_not_a_delete() {
     let refusal = cluster.report(1, VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing))).unwrap_err();
     assert!(refusal.code == Code::Busy && refusal.message.contains("has snapshots"), "{refusal}");
     cluster.verb(1, revert("a")).unwrap();
-    assert_eq!(cluster.expect_vm(1).actual, ActualState::Stopped);
+    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Stopped);
     cluster.verb(1, VmVerb::Delete).unwrap();
     assert_eq!((chain(&cluster, 1).as_str(), cluster.expect_vm(1).operations.disk_job()), ("", None));
 }
@@ -195,7 +198,7 @@ fn a_drain_waits_for_the_job_and_moves_the_snapshots() {
     let vm = placed_at(&mut cluster, "beta", with_disk());
     cluster.verb(vm, take("a")).unwrap();
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running);
     let blockers = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert_eq!(blockers, [(VmId(vm), "it is taking snapshot a (operations/1)".to_owned())]);
     finish(&mut cluster, vm);

@@ -319,7 +319,7 @@ fn describe_backup(head: &BackupHeader, state: &State) -> String {
 
 fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> String {
     let failed =
-        state.vms.iter().filter(|vm| vm.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
+        state.vms.iter().filter(|vm| vm.power.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
     let admins: Vec<String> = state
         .users
         .iter()

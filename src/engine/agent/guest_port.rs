@@ -46,7 +46,7 @@ impl Agent {
     }
 
     async fn dial(&self, vm: &Vm, port: u16) -> io::Result<GuestConnection> {
-        if !vm.run.guest_ready {
+        if !vm.power.run.guest_ready {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let spec = SessionSpec { argv: dial_argv(port, vm.ip), is_service: true, ..SessionSpec::default() };

@@ -10,7 +10,7 @@
 //!
 //! | Directory | Sub-state | Contents |
 //! |---|---|---|
-//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, [`VmSpec`], affinity groups |
+//! | `vm` | [`Vms`] | [`Vm`] and its state diagram, its parts such as [`VmSpec`] and [`Power`], affinity groups |
 //! | `volume` | [`DeletedVolumes`] | a VM's [`Volume`]: its location, its snapshots, the search for a missing one |
 //! | `volume/named` | [`NamedVolumes`] | [`NamedVolume`], which follows the VM that it is attached to |
 //! | `operation` | [`Operations`] | long work on a VM: admission, disk jobs, migrations, backups, restores |
@@ -132,6 +132,7 @@ pub use operation::write::{DiskWrite, DiskWriteStatus};
 pub use operation::{Operation, OperationKind, OperationRequest, OperationVerb, Operations, VmOperations, Work};
 pub use queue::settings::{QueueChanges, QueueVerb};
 pub use queue::table::{QueueRecord, Queues};
+pub use recovery::RecoveryState;
 pub use route::rule::Isolation;
 pub use route::{MatchedRule, Route, RouteQuery, Routes, RoutingDecision};
 pub use scheduler::Scheduler;
@@ -159,7 +160,7 @@ pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::health_check::{HealthCheck, OnUnhealthy};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;
-pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, Vm, VmIdentity};
+pub use vm::{ActualState, Boot, CloudInit, CloudInitStatus, DesiredState, Power, Vm, VmDevices, VmIdentity};
 pub use volume::location::DiskMove;
 pub use volume::named::{NamedVolume, NamedVolumes, VolumeChanges, VolumeReport, VolumeSource, VolumeVerb};
 pub use volume::search::Search;
@@ -177,7 +178,7 @@ use imbl::OrdMap;
 use machine::idempotency::IdempotencyKeys;
 use rules::Rules;
 use serde::{Deserialize, Serialize};
-use vm::VmTransition;
+use vm::{VmDraft, VmTransition};
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {

@@ -207,7 +207,7 @@ fn answer(state: &State, id: CallId) -> Option<Result<(), Refusal>> {
     }
     // The user may have to free space first.
     let vm = state.vms.get(state.calls.get(id)?.vm_to_run()?).filter(|vm| is_write_blocked(vm))?;
-    Some(Err(Refusal::timed_out(format!("vm {} is paused: {}", vm.id, vm.error.as_deref()?))))
+    Some(Err(Refusal::timed_out(format!("vm {} is paused: {}", vm.id, vm.power.error.as_deref()?))))
 }
 
 fn note_line(note: &Note) -> Line {

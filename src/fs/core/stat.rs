@@ -1,19 +1,16 @@
 //! File attributes: type, mode, owner, size and version.
 
 use super::evicted::Missing;
-use super::qid::QidParts;
-use super::qid::kind;
+use super::qid::{QidParts, kind};
 use super::resolve::Resolved;
 use super::server::Server;
-use super::table::KindTable;
-use super::table::{FileContent, FileDef, ObjectMeta, RequestContext};
+use super::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::text_files::NoText;
 use super::{permissions, text_files};
 use crate::access::confinement::{self, is_visible};
 use crate::access::privacy::Reader;
 use crate::forward;
-use blixard_engine_state::{LastChange, State};
-use blixard_engine_state::{NodeId, VmId};
+use blixard_engine_state::{LastChange, NodeId, State, VmId};
 use blixard_fs_tree::{Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -83,8 +80,8 @@ pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Opt
 /// False if a read would fail, so that `ls -l` neither waits for that nor fills `/err`.
 fn is_available(state: &State, file: &FileDef, parts: QidParts) -> bool {
     let node = match (parts.kind, state.vms.get(VmId(parts.object))) {
-        (kind::VMS, Some(vm)) if file.name == "screen" && !vm.is_active() => return false,
-        (kind::VMS, Some(vm)) => vm.node,
+        (kind::VMS, Some(vm)) if file.name == "screen" && !vm.power.is_active() => return false,
+        (kind::VMS, Some(vm)) => vm.power.node,
         (kind::NODES, _) => Some(NodeId(parts.object)),
         _ => None,
     };

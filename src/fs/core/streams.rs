@@ -10,6 +10,7 @@ use super::table::RequestContext;
 use super::verbs::Attributes;
 use blixard_engine::Engine;
 use blixard_engine::condition::is_write_blocked;
+use blixard_engine_state::volume::is_finishing_resume;
 use blixard_engine_state::{ActualState, DesiredState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
@@ -250,7 +251,7 @@ pub(crate) fn one_line(
 
 /// Whether an uncommitted exit ends a wait. A stop does not if its commit will start the VM again.
 fn has_exited(vm: &Vm) -> bool {
-    vm.is_uncommitted() && (vm.actual != ActualState::Stopped || vm.desired == DesiredState::Stopped)
+    vm.is_uncommitted() && (vm.power.actual != ActualState::Stopped || vm.power.desired == DesiredState::Stopped)
 }
 
 /// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
@@ -258,11 +259,11 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         // The user may have to free space first, and must learn whether removing a snapshot has done so.
-        Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.state_name()),
-        Some(vm) if vm.is_finishing_resume() => None,
+        Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.power.state_name()),
+        Some(vm) if is_finishing_resume(vm) => None,
         // A resize that fails is retried, and shows as the VM's error meanwhile.
-        Some(vm) if vm.disk_to_grow().is_some() && vm.error.is_none() && !has_exited(vm) => None,
-        Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.state_name()),
+        Some(vm) if vm.disk_to_grow().is_some() && vm.power.error.is_none() && !has_exited(vm) => None,
+        Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.power.state_name()),
     })
 }
 
@@ -270,10 +271,10 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) if has_exited(vm) => Some(vm.state_name()),
-        Some(vm) if vm.is_finishing_resume() => None,
-        Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
-        Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.state_name()),
+        Some(vm) if has_exited(vm) => Some(vm.power.state_name()),
+        Some(vm) if is_finishing_resume(vm) => None,
+        Some(vm) if vm.is_ready() && vm.power.actual != ActualState::Stopping => Some("ready".to_owned()),
+        Some(vm) => (vm.is_settled() && vm.power.actual != ActualState::Running).then(|| vm.power.state_name()),
     })
 }
 

@@ -56,7 +56,7 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     let health =
         rows.iter().filter_map(|row| Some(((row.labels(), [("health", row.vm.health()?.to_string())]), 1_u64)));
     out.gauges("blixard_vm_health", "The current health of a VM that has checks. Always 1.", health)?;
-    let restarts = series(&rows, |row| row.vm.health().map(|_| row.vm.health_restarts()));
+    let restarts = series(&rows, |row| row.vm.health().map(|_| row.vm.power.health_restarts()));
     out.gauges("blixard_vm_health_restarts", "Consecutive restarts because the VM was unhealthy.", restarts)?;
     let resident = series(&rows, |row| Some(row.usage.process?.resident_bytes));
     out.gauges("blixard_vm_memory_resident_bytes", "The resident memory of the VM's process.", resident)?;
@@ -71,7 +71,7 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
 fn write_file_systems(rows: &[Row<'_>], out: &mut Families<'_>) -> fmt::Result {
     let series = |value: fn(&FileSystem) -> u64| {
         rows.iter().flat_map(move |row| {
-            row.vm.file_systems().iter().map(move |one| ((row.labels(), [("path", &*one.path)]), value(one)))
+            row.vm.power.file_systems().iter().map(move |one| ((row.labels(), [("path", &*one.path)]), value(one)))
         })
     };
     let sizes = series(|one| one.size_bytes);

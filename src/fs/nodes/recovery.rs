@@ -9,7 +9,7 @@ use crate::plans::source::PlanDirectories;
 use crate::vms::recovery::{add_to_view, age, last_kept_volumes};
 use blixard_api::view::{self, RecoveryState};
 use blixard_engine::local::plan_query::BackupsByVm;
-use blixard_engine_state::recovery::{Choices, RecoveryRequest, SavedBackup, Unsaved};
+use blixard_engine_state::recovery::{Choices, RecoveryRequest, SavedBackup, Unsaved, runs_after_recovery};
 use blixard_engine_state::{Command, DiskKey, NodeId, OperationKind, Plan, State, Vm, VmId, VmIdentity};
 use blixard_fs_tree::{Handle, OpenMode, gone};
 use blixard_text::{Refusal, attrs::shown, comma_list, kv::KeyValues, time::rfc3339, yes_no};
@@ -71,7 +71,7 @@ async fn render(open: &OpenContext) -> Result<String, Refusal> {
     for vm in state.vms.iter() {
         if stranded.contains(&vm.id) {
             records.push(survey.of_stranded(vm));
-        } else if vm.recovery.as_ref().is_some_and(|record| record.node == node.id) {
+        } else if vm.recovery.record.as_ref().is_some_and(|record| record.node == node.id) {
             records.push(survey.progress(vm));
         }
     }
@@ -132,14 +132,14 @@ impl Survey<'_> {
         add_to_view(&mut shown, self.state, vm);
         let is_done = shown.recovery == Some(RecoveryState::Done);
         let running = vm.operations.recovery();
-        let target = if is_done { vm.node } else { running.map(|recovery| recovery.target) };
+        let target = if is_done { vm.power.node } else { running.map(|recovery| recovery.target) };
         let chosen = running.and_then(|recovery| recovery.backup.as_ref());
-        let reason_to_wait = vm.error.as_deref().filter(|_| shown.recovery == Some(RecoveryState::Waiting));
+        let reason_to_wait = vm.power.error.as_deref().filter(|_| shown.recovery == Some(RecoveryState::Waiting));
         build!(view::Recovery {
             vm: Some(vm.id.0),
             name: owned(vm.name.as_deref()),
             state: shown.recovery.unwrap_or(RecoveryState::Stranded),
-            starts: vm.runs_after_recovery(),
+            starts: runs_after_recovery(vm),
             from_backup: shown.recovery_backup.is_some(),
             backup: shown.recovery_backup,
             plan: shown.recovery_plan,
@@ -183,7 +183,7 @@ impl Survey<'_> {
         let check = |choices| self.state.check_recovery(vm, self.node, choices).err();
         let all = Choices { allows_mixed: true, unsaved: Some(Unsaved::Detach) };
         let obstacle = check(all);
-        if vm.may_run_on(self.node) {
+        if vm.power.may_run_on(self.node) {
             record.needs.push(NEEDS_HOST_OFF.to_owned());
         }
         let omissions =
@@ -211,8 +211,8 @@ impl Survey<'_> {
                 }
             }
         }
-        let Some(newest) = backups.into_iter().max_by_key(|backup| vm.rank_of(backup)) else { return };
-        if vm.has_abandoned(newest) {
+        let Some(newest) = backups.into_iter().max_by_key(|backup| vm.recovery.rank_of(backup)) else { return };
+        if vm.recovery.has_abandoned(newest) {
             record.warnings.push(newest.describe_abandoned());
         }
         record.backup = Some(newest.name.clone());

@@ -94,7 +94,7 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
         vm.operations.restore().map_or(!volume.settings.skips_backups, |restore| restore.volumes.contains(&volume.id))
     };
     let saved = |NamedVolume { id, name, settings, shared_storage, .. }: &NamedVolume| {
-        let serial = vm.plug_of(*id)?.name().to_owned();
+        let serial = vm.devices.plug_of(*id)?.name().to_owned();
         Some(SavedVolume {
             name: name.to_string(),
             serial,

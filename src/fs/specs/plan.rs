@@ -274,7 +274,7 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
         }
         ObjectKind::User => {
             let is_among = |users: &[String]| users.iter().any(|user| user == name);
-            let mut vms = state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting);
+            let mut vms = state.vms.iter().filter(|vm| vm.power.actual != ActualState::Deleting);
             let is_named = vms.any(|vm| *vm.owner == *name || is_among(&vm.spec.users))
                 || state.ipam.pools().any(|pool| is_among(pool.settings().users()))
                 || state.hostdevs.iter().any(|hostdev| is_among(&hostdev.users))
@@ -289,7 +289,7 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
 /// What goes with a deleted object.
 fn loss(state: &State, kind: &Kind, name: &str) -> String {
     match (kind.table.entity, state.vms.named(name)) {
-        (ObjectKind::Vm, Some(vm)) if vm.is_diskless() => format!(" of user {}", vm.owner),
+        (ObjectKind::Vm, Some(vm)) if vm.spec.is_diskless() => format!(" of user {}", vm.owner),
         (ObjectKind::Vm, Some(vm)) => format!(" of user {}, with its disk and snapshots", vm.owner),
         (ObjectKind::User, _) => ", with their secrets and tokens".to_owned(),
         _ => String::new(),
@@ -303,7 +303,7 @@ fn set_of<'s>(state: &'s State, kind: &Kind, name: &str) -> Option<&'s str> {
 /// The container image that this VM no longer has.
 fn replaced_image(before: &State, after: &State, name: &str) -> Option<String> {
     let old = before.vms.named(name)?;
-    (old.is_container() && old.spec.image != after.vms.named(name)?.spec.image).then(|| old.spec.image.clone())
+    (old.boot.is_container() && old.spec.image != after.vms.named(name)?.spec.image).then(|| old.spec.image.clone())
 }
 
 /// What the user has yet to do for a changed object.

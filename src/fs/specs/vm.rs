@@ -16,12 +16,12 @@ pub(super) fn print(state: &State, id: u64) -> Option<String> {
     spec.volumes = state.volumes.attached_to(vm).map(|volume| volume.name.to_string()).collect();
     for mount in &mut spec.service.mounts {
         // For a new VM, the serial would name another volume, or none.
-        if let Some(volume) = state.volume_of_mount(vm, mount).filter(|volume| !vm.has_serial(&volume.name)) {
+        if let Some(volume) = state.volume_of_mount(vm, mount).filter(|volume| !vm.devices.has_serial(&volume.name)) {
             mount.volume = volume.name.to_string();
         }
     }
     let mut line = format!("{spec} owner={}", quote(&vm.owner));
-    for plug in &vm.plugs {
+    for plug in &vm.devices.plugs {
         let volume = plug.volume().and_then(|id| state.volumes.get(id));
         if let Some(volume) = volume.filter(|volume| *volume.name != *plug.name()) {
             line +=
@@ -51,8 +51,8 @@ pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Comm
 
 /// The VM knows an attached volume by its serial, where an exported line has its name.
 fn use_serials(state: &State, vm: &Vm, new: &mut VmSpec) {
-    for mount in new.service.mounts.iter_mut().filter(|mount| !vm.has_serial(&mount.volume)) {
-        if let Some(plug) = state.volumes.named(&mount.volume).and_then(|volume| vm.plug_of(volume.id)) {
+    for mount in new.service.mounts.iter_mut().filter(|mount| !vm.devices.has_serial(&mount.volume)) {
+        if let Some(plug) = state.volumes.named(&mount.volume).and_then(|volume| vm.devices.plug_of(volume.id)) {
             plug.name().clone_into(&mut mount.volume);
         }
     }
@@ -79,7 +79,8 @@ fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
     keep_order(&old.spec.checks, &mut new.checks);
     keep_order(&old.spec.hostdevs, &mut new.hostdevs);
     new.mac.take_if(|mac| *mac == old.mac());
-    new.storage.take_if(|name| !old.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));
+    new.storage
+        .take_if(|name| !old.spec.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));
     new.volumes.retain(|name| !state.volumes.attached_to(old).any(|volume| *volume.name == **name));
 }
 
@@ -113,7 +114,7 @@ pub(super) fn releases(old: &Vm, new: Option<&VmSpec>) -> Vec<Command> {
             nics.retain(|other| other.name != nic.spec.name);
         }
     }
-    if nics != old.spec.nics && !old.is_active() {
+    if nics != old.spec.nics && !old.power.is_active() {
         verbs.push(set(SpecChanges { nics: Some(nics), ..SpecChanges::default() }));
     }
     if new.is_none_or(|new| new.ip.is_some() && new.ip != old.ip) {

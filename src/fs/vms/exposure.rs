@@ -28,5 +28,5 @@ pub(super) fn add_to_view(view: &mut view::Vm, request: &RequestContext<'_>, vm:
 
 /// True if those lines depend on the clock, the plans and the nodes, so that the VM's version does not cover them.
 pub(crate) fn is_live(vm: &Vm) -> bool {
-    vm.last_backup_ms().is_some()
+    vm.recovery.last_backup_ms().is_some()
 }

@@ -76,7 +76,7 @@ fn is_complete(kind: FirmwareState, bytes: &[u8]) -> Result<bool, Refusal> {
 /// Refuses a write to a VM of a kernel image at once, however short the write is.
 fn check_has_firmware(open: &OpenContext) -> Result<(), Refusal> {
     match open.server.state().vms.get(VmId(open.object)) {
-        Some(vm) if !vm.has_firmware() => Err(Refusal::invalid(format!(
+        Some(vm) if !vm.boot.has_firmware() => Err(Refusal::invalid(format!(
             "invalid write: vm {} has a kernel image, and so no UEFI variables or TPM",
             vm.id
         ))),
@@ -92,7 +92,7 @@ async fn replace(open: &OpenContext, kind: FirmwareState, store: &[u8]) -> Resul
     let vm = open.server.state().vms.get(id).cloned().ok_or_else(gone)?;
     check_replaceable(&open.server.state(), &vm)?;
     let disks = open.server.host().disks();
-    match disks.filter(|_| vm.has_firmware() && vm.disk_node() == Some(open.server.node())) {
+    match disks.filter(|_| vm.boot.has_firmware() && vm.disk_node() == Some(open.server.node())) {
         Some(disks) => disks.replace_firmware_state(id, kind, store).await,
         None => Err(Refusal::invalid(format!(
             "invalid write: vm {id} needs a disk image, and a disk on a node; start it or write its disk first"

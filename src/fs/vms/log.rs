@@ -34,7 +34,7 @@ pub(super) fn timed(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 pub(super) fn last_output(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let text = anstream::adapter::strip_bytes(read(request)?.text()).into_vec();
-    Ok(lines_before_end(&String::from_utf8_lossy(&text), render::vm(request)?.is_active()))
+    Ok(lines_before_end(&String::from_utf8_lossy(&text), render::vm(request)?.power.is_active()))
 }
 
 /// Empty unless an entry point has ended in the last boot that is over.

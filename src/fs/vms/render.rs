@@ -6,8 +6,8 @@ use crate::core::listing::{Element, Listing, ListingFormat};
 use crate::core::table::RequestContext;
 use crate::core::views::{cell, word_list};
 use blixard_api::view;
-use blixard_engine_state::vm::HEALTH_RESTARTS_MAX;
 use blixard_engine_state::vm::spec::Mount;
+use blixard_engine_state::vm::{HEALTH_RESTARTS_MAX, is_left_unhealthy, needs_health_restart};
 use blixard_engine_state::{Snapshot, State, Vm, VmId};
 use blixard_fs_tree::gone;
 use blixard_text::{Refusal, comma_list, duration, kv::KeyValues, size};
@@ -31,7 +31,7 @@ pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&
 fn mounts(state: &State, vm: &Vm) -> Vec<Mount> {
     let mut mounts = vm.effective_spec().service.mounts.clone();
     for mount in &mut mounts {
-        let mut plugs = vm.plugs.iter().filter(|plug| plug.name() == mount.volume);
+        let mut plugs = vm.devices.plugs.iter().filter(|plug| plug.name() == mount.volume);
         if let Some(volume) = plugs.find_map(|plug| state.volumes.get(plug.volume()?)) {
             mount.volume = volume.name.to_string();
         }
@@ -41,10 +41,10 @@ fn mounts(state: &State, vm: &Vm) -> Vec<Mount> {
 
 /// What `on-unhealthy=restart` is doing about an unhealthy VM.
 pub(super) fn health_action(vm: &Vm) -> Option<String> {
-    if vm.is_left_unhealthy() {
+    if is_left_unhealthy(vm) {
         return Some(format!("left alone after {HEALTH_RESTARTS_MAX} restarts in a row; repair it, or restart it"));
     }
-    vm.needs_health_restart().then(|| "restart pending".to_owned())
+    needs_health_restart(vm).then(|| "restart pending".to_owned())
 }
 
 pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
@@ -90,7 +90,7 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("ip", view.ip)
         .line("mac", &view.mac)
         .optional_line("started", view.started.as_ref())
-        .optional_line("guest", vm.is_active().then_some(guest))
+        .optional_line("guest", vm.power.is_active().then_some(guest))
         .optional_line("guest-agent", view.guest_agent.as_ref())
         .optional_line("guest-addresses", word_list(&view.guest_addresses))
         .optional_line("service", view.service.as_ref())
@@ -166,7 +166,7 @@ fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> 
 }
 
 pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", vm(request)?.state_name()))
+    Ok(format!("{}\n", vm(request)?.power.state_name()))
 }
 
 /// The `why` file. Its text can change with the nodes while the VM does not.

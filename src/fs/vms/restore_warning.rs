@@ -43,7 +43,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     if let Some(volume) = volumes.iter().find(|volume| volume.settings.skips_backups) {
         return Some(format!("volume '{}' has backup=no", volume.name));
     }
-    let own_node = vm.node.and_then(|id| state.nodes.get(id)).map(|node| &node.name);
+    let own_node = vm.power.node.and_then(|id| state.nodes.get(id)).map(|node| &node.name);
     let plans =
         Vec::from_iter(state.plans.iter().filter(|plan| Some(&plan.spec.node) != own_node && plan.selects(state, vm)));
     if plans.is_empty() {

@@ -11,6 +11,7 @@ use crate::core::handles::{OpenContext, not_open_for, slice};
 use crate::core::replaceable::WritePosition;
 use crate::core::server::{Extension, Server};
 use crate::core::table::{BlobFile, RequestContext};
+use blixard_engine_state::vm::check_takes_userdata;
 use blixard_engine_state::{Command, Conditions, Principal, State, VmId, VmVerb};
 use blixard_fs_tree::{Caller, Completion, Handle, OpenMode, gone};
 use blixard_text::{Code, Refusal};
@@ -130,7 +131,7 @@ fn still_open(vm: VmId) -> Refusal {
 }
 
 fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
-    Ok(state.vms.get(vm).ok_or_else(gone)?.userdata.clone().unwrap_or_default())
+    Ok(state.vms.get(vm).ok_or_else(gone)?.boot.userdata.clone().unwrap_or_default())
 }
 
 /// Counts a draft that is not committed yet, because a `>>` that follows it takes its offset from the size.
@@ -173,7 +174,8 @@ impl Draft {
     async fn add(&mut self, server: &Server, offset: u64, data: &[u8]) -> Result<(), Refusal> {
         self.acquire_lock().await?;
         let state = server.state();
-        state.vms.get(self.vm).ok_or_else(gone)?.check_takes_userdata()?;
+        let vm = state.vms.get(self.vm).ok_or_else(gone)?;
+        check_takes_userdata(vm)?;
         let stored = stored(&state, self.vm)?;
         let append = self.position.appends(offset, self.contents.as_ref().map_or(stored.len(), Vec::len))?;
         if let Some(contents) = self.contents.as_mut().filter(|contents| !contents.is_empty()) {

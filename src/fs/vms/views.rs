@@ -4,7 +4,9 @@ use super::{devices, exposure, recovery, warning};
 use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, non_empty, owned, strings};
 use blixard_api::view;
+use blixard_engine_state::operation::disk_job_text;
 use blixard_engine_state::vm::file_systems::FileSystem;
+use blixard_engine_state::vm::{generation_id, kept_awake_by, next_start_with_secrets, service_state};
 use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
 use blixard_text::time::rfc3339;
 use std::borrow::Cow;
@@ -13,10 +15,10 @@ use std::borrow::Cow;
 pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
     let mut view = without_details(state, vm);
     view.spec = visible_spec(vm, sees_commands).to_json().into();
-    view.machine = vm.is_active().then(|| machine(vm.effective_spec()));
+    view.machine = vm.power.is_active().then(|| machine(vm.effective_spec()));
     view.identity = Some(vm.identity().to_string());
-    view.instance_id = vm.boot.is_some().then(|| vm.instance_id(state));
-    view.generation_id = vm.generation_id(state);
+    view.instance_id = vm.boot.image.is_some().then(|| vm.instance_id(state));
+    view.generation_id = generation_id(vm, state);
     if vm.spec.is_windows() && vm.spec.uuid.is_none() {
         view.uuid = Some(vm.uuid(state));
     }
@@ -30,53 +32,57 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
     let mut view = build!(view::Vm {
         id: vm.id.0,
         name: owned(vm.name.as_deref()),
-        state: vm.state_name().as_str().into(),
-        desired: keyword(vm.desired),
+        state: vm.power.state_name().as_str().into(),
+        desired: keyword(vm.power.desired),
         uncommitted: vm.is_uncommitted(),
-        node: node_name(state, vm.node),
+        node: node_name(state, vm.power.node),
         node_lost: state.is_on_lost_node(vm),
-        why: owned(vm.placement_reason.as_deref()),
-        pid: vm.run.pid,
+        why: owned(vm.power.placement_reason.as_deref()),
+        pid: vm.power.run.pid,
         ip: vm.ip,
         mac: vm.mac().to_string(),
         url: state.url(vm),
         falling_asleep: vm.is_falling_asleep(),
-        waking: vm.is_waking(),
-        started: vm.run.started.map(|at| rfc3339(at.millis())),
-        guest_ready: vm.run.has_any_agent(),
-        guest_agent: vm.run.has_qemu_ga.then(|| "qemu-ga".to_owned()),
-        guest_addresses: vm.run.guest_addresses.to_vec(),
-        container: vm.is_container(),
-        service: vm.service_state().map(Into::into),
-        file_systems: vm.file_systems().iter().map(file_system).collect(),
+        waking: vm.power.is_waking(),
+        started: vm.power.run.started.map(|at| rfc3339(at.millis())),
+        guest_ready: vm.power.run.has_any_agent(),
+        guest_agent: vm.power.run.has_qemu_ga.then(|| "qemu-ga".to_owned()),
+        guest_addresses: vm.power.run.guest_addresses.to_vec(),
+        container: vm.boot.is_container(),
+        service: service_state(vm).map(Into::into),
+        file_systems: vm.power.file_systems().iter().map(file_system).collect(),
         health: vm.health().map(keyword),
-        cloud_init: vm.cloud_init_shown().map(|report| keyword(report.status)),
+        cloud_init: vm.power.cloud_init_shown().map(|report| keyword(report.status)),
         parent: owned(state.families.parent(Guest::Vm(vm.id))),
         children: strings(state.families.children(Guest::Vm(vm.id))),
-        generation: vm.generation,
+        generation: vm.power.generation,
         version: vm.version,
         image_sha256: owned(image_sha256(state, vm)),
         newer_image: state.images.newer_than(&vm.spec.image).map(|image| image.name.clone()),
-        first_image: owned(vm.first_image.as_deref()),
-        machine_type: vm.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
+        first_image: owned(vm.boot.first_image.as_deref()),
+        machine_type: vm.power.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
         cpu_model: owned(cpu_model(vm)),
-        next_start: vm.next_start_with_secrets(state),
+        next_start: next_start_with_secrets(vm, state),
         disk_missing: vm.volume.is_lost(),
         storage: vm.volume.shared_storage.as_ref().map(|_| "shared".to_owned()),
         storage_name: vm.spec.disk_bytes.map(|_| storage::name_of(vm.volume.shared_storage.as_deref()).to_owned()),
-        last_backup: vm.backups.first().map(|_| vm.last_backup_ms().map_or("never".to_owned(), rfc3339)),
-        backup_error: owned(vm.backup_error()),
+        last_backup: vm
+            .recovery
+            .backups
+            .first()
+            .map(|_| vm.recovery.last_backup_ms().map_or("never".to_owned(), rfc3339)),
+        backup_error: owned(vm.recovery.backup_error()),
         next_snapshot: next_snapshot(state, vm),
         expires: vm.expires_at_ms.map(rfc3339),
-        saved_memory: vm.resume.as_ref().map(|resume| resume.memory.bytes()),
+        saved_memory: vm.power.resume.as_ref().map(|resume| resume.memory.bytes()),
         owner: vm.owner.to_string(),
         set: owned(state.set_of(&Subject::Vm(vm.id))),
-        ssh_keys: vm.ssh_key_changes.as_ref().map(|changes| changes.status()),
+        ssh_keys: vm.boot.ssh_key_changes.as_ref().map(|changes| changes.status()),
         created: rfc3339(vm.created.millis()),
         changed: rfc3339(vm.changed.millis()),
-        failures: vm.retries.failures,
-        retry: vm.retries.due_ms.map(rfc3339),
-        error: owned(vm.error.as_deref()),
+        failures: vm.power.retries.failures,
+        retry: vm.power.retries.due_ms.map(rfc3339),
+        error: owned(vm.power.error.as_deref()),
     });
     add_operations(&mut view, state, vm);
     devices::add_to_view(&mut view, state, vm);
@@ -90,7 +96,7 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
     view.moving_to = node_name(state, operations.reserved());
     view.disk_from = node_name(state, operations.disk_move().map(|disk| disk.from));
     view.disk_trouble = owned(operations.disk_copy_error());
-    view.disk_job = vm.disk_job_text();
+    view.disk_job = disk_job_text(vm);
     view.disk_job_error = owned(operations.last.disk_job_error.as_deref());
     view.migration_error = owned(operations.last.migration_error.as_deref());
     if let Some(write) = operations.disk_write() {
@@ -114,9 +120,9 @@ pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm
     view.recovery_kept = recovery::last_kept_volumes(request.state, vm);
     exposure::add_to_view(view, request, vm);
     // It may name the guest's peers.
-    view.kept_awake_by = owned(vm.kept_awake_by().filter(|_| request.reader().sees_data_in(vm)));
+    view.kept_awake_by = owned(kept_awake_by(vm).filter(|_| request.reader().sees_data_in(vm)));
     // They may quote the user data.
-    if let Some(report) = vm.cloud_init_shown()
+    if let Some(report) = vm.power.cloud_init_shown()
         && request.reader().sees_data_in(vm)
     {
         view.cloud_init_errors = non_empty(&report.errors);
@@ -128,15 +134,15 @@ pub(super) fn row(state: &State, vm: &Vm) -> view::VmRow {
     build!(view::VmRow {
         id: vm.id.0,
         name: owned(vm.name.as_deref()),
-        state: vm.state_name().as_str().into(),
-        node: node_name(state, vm.node),
+        state: vm.power.state_name().as_str().into(),
+        node: node_name(state, vm.power.node),
         ip: vm.ip,
         created: rfc3339(vm.created.millis()),
         health: vm.health().map(keyword),
         owner: vm.owner.to_string(),
         tags: vm.spec.tags.to_vec(),
         users: vm.spec.users.to_vec(),
-        service: vm.service_state().map(Into::into),
+        service: service_state(vm).map(Into::into),
         node_lost: state.is_on_lost_node(vm),
     })
 }
@@ -194,16 +200,16 @@ pub(super) fn visible_spec(vm: &Vm, sees_commands: bool) -> Cow<'_, VmSpec> {
 
 /// That of the image that `set image=` has chosen in this spec.
 fn system_sha256<'a>(state: &'a State, vm: &Vm, spec: &VmSpec) -> Option<&'a str> {
-    Some(&state.images.named(vm.system_image(spec)?)?.sha256)
+    Some(&state.images.named(vm.boot.system_image(spec)?)?.sha256)
 }
 
 fn image_sha256<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a str> {
-    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.as_ref()?.sha256))
+    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.image.as_ref()?.sha256))
 }
 
 /// The model that the guest has, or else the one that is set for its next start.
 fn cpu_model(vm: &Vm) -> Option<&str> {
-    let running = vm.run.hardware.as_ref().filter(|_| vm.is_active());
+    let running = vm.power.run.hardware.as_ref().filter(|_| vm.power.is_active());
     running.map(|hardware| hardware.cpu_model.as_str()).or(vm.effective_spec().cpu_model.as_deref())
 }
 

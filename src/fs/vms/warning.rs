@@ -4,6 +4,8 @@ use super::restore_warning;
 use crate::core::table::RequestContext;
 use blixard_api::call::WARNED_ATTRIBUTES;
 use blixard_engine_state::network::{EgressRule, Protocol};
+use blixard_engine_state::operation::is_paused_for_move;
+use blixard_engine_state::vm::{breaks_anti_affinity, sleep_obstacle};
 use blixard_engine_state::{AccessTarget, NodeId, ObjectKind, State, Vm, VmId};
 use blixard_text::attrs::{AttrLine, without_list_operator};
 use std::collections::BTreeSet;
@@ -35,7 +37,7 @@ pub(crate) fn of(state: &State, vm: &Vm) -> Option<String> {
         unusable_secret(state, vm),
         other_resolver(state, vm),
         unserved_name(state, vm).map(str::to_owned),
-        vm.sleep_obstacle(state),
+        sleep_obstacle(vm, state),
         restore_warning::of(state, vm),
     ];
     let warnings = Vec::from_iter(all.into_iter().flatten());
@@ -58,7 +60,7 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let newer_image = state.images.named(&vm.spec.image).and_then(|image| image.replaced_by.as_ref());
     let newer_changed = newer_image.and_then(|name| state.images.named(name)).map_or(0, |image| image.changed_seq);
     // Its status names its kept volumes.
-    let may_have_kept = vm.recovery.is_some() || state.kept_volumes(vm).next().is_some();
+    let may_have_kept = vm.recovery.record.is_some() || state.kept_volumes(vm).next().is_some();
     let volumes_changed = if may_have_kept { state.directory(ObjectKind::Volume).objects.seq } else { 0 };
     vm.changed_seq
         .max(volumes_changed)
@@ -69,18 +71,18 @@ pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
 }
 
 fn pause_for_move(vm: &Vm) -> Option<&'static str> {
-    vm.is_paused_for_move().then_some(
+    is_paused_for_move(vm).then_some(
         "it is paused while its disk switches to another storage, which needs its node's daemon and a quorum",
     )
 }
 
 fn full_file_systems(vm: &Vm) -> Option<String> {
     let mut parts = Vec::new();
-    for full in vm.file_systems().iter().filter(|one| one.is_full) {
+    for full in vm.power.file_systems().iter().filter(|one| one.is_full) {
         let is_volume = vm.effective_spec().service.mounts.iter().any(|mount| *mount.path == *full.path);
         let growth = if is_volume {
             "raise the size= of its volume"
-        } else if vm.is_container() {
+        } else if vm.boot.is_container() {
             "raise disk= and restart"
         } else {
             "grow its disk and the file system"
@@ -122,7 +124,7 @@ fn unreachable_hostdevs(state: &State, vm: &Vm) -> Option<String> {
     if !state.nodes.iter().any(|node| has_all(node.id)) {
         return Some(format!("no node has every device of hostdev={names}, so the VM cannot start: see hostdevs/list"));
     }
-    let node = state.nodes.get(vm.node?).filter(|node| vm.has_local_disk() && !has_all(node.id))?;
+    let node = state.nodes.get(vm.power.node?).filter(|node| vm.has_local_disk() && !has_all(node.id))?;
     Some(format!(
         "its disk's node '{}' lacks a device of hostdev={names}, so the VM cannot start; 'migrate' moves it",
         node.name
@@ -130,11 +132,11 @@ fn unreachable_hostdevs(state: &State, vm: &Vm) -> Option<String> {
 }
 
 fn shared_node(state: &State, vm: &Vm) -> Option<String> {
-    if !vm.breaks_anti_affinity(state) {
+    if !breaks_anti_affinity(vm, state) {
         return None;
     }
     let group = vm.spec.constraints.anti_affinity.as_ref()?;
-    let node = &state.nodes.get(vm.node?)?.name;
+    let node = &state.nodes.get(vm.power.node?)?.name;
     Some(format!(
         "another VM with anti-affinity={group} runs on node '{node}', so this one cannot start there again; move one \
          of them with 'migrate'"
@@ -166,7 +168,7 @@ fn unmounted_volumes(state: &State, vm: &Vm) -> Option<String> {
 }
 
 fn detached_mount(vm: &Vm) -> Option<String> {
-    let mount = vm.spec.service.mounts.iter().find(|mount| !vm.has_serial(&mount.volume))?;
+    let mount = vm.spec.service.mounts.iter().find(|mount| !vm.devices.has_serial(&mount.volume))?;
     Some(format!("the volume of mount={mount} is not attached, so the service cannot start; set mount= again"))
 }
 
@@ -210,7 +212,7 @@ fn unknown_predecessor(state: &State, vm: &Vm) -> Option<String> {
 
 /// The disk has the first image and the running one beside the next.
 fn small_disk(state: &State, vm: &Vm) -> Option<String> {
-    let next = vm.system_image(&vm.spec).filter(|next| *next != vm.effective_spec().image)?;
+    let next = vm.boot.system_image(&vm.spec).filter(|next| *next != vm.effective_spec().image)?;
     let names = BTreeSet::from([vm.first_image(), &vm.effective_spec().image, next]);
     let needed: u64 = names.into_iter().filter_map(|name| state.images.named(name)).map(|image| image.size_bytes).sum();
     (vm.spec.disk_bytes < Some(needed))

@@ -120,9 +120,9 @@ impl Runner {
 
 /// The snapshot of a sleep may still be merging when the guest has shut down.
 fn uses_disks(vm: &Vm) -> bool {
-    vm.is_active() || vm.is_in_sleep() || !vm.operations.is_empty()
+    vm.power.is_active() || vm.is_in_sleep() || !vm.operations.is_empty()
 }
 
 fn is_in_service(vm: &Vm) -> bool {
-    vm.actual == ActualState::Running || vm.is_in_sleep()
+    vm.power.actual == ActualState::Running || vm.is_in_sleep()
 }

@@ -153,12 +153,15 @@ impl Runner {
         let state = self.engine.state();
         // A run that a restart has interrupted goes on with the rest.
         let is_saved = |vm: &Vm| {
-            vm.backups.iter().any(|record| (record.plan, record.run) == (plan.id, run) && record.error.is_none())
+            vm.recovery
+                .backups
+                .iter()
+                .any(|record| (record.plan, record.run) == (plan.id, run) && record.error.is_none())
         };
         let mut vms = Vec::from_iter(state.vms.iter().filter(|vm| plan.selects(&state, vm) && !is_saved(vm)));
         // Runs that keep timing out must not always miss the same VMs.
         vms.sort_by_key(|vm| {
-            vm.backups.iter().find(|record| record.plan == plan.id).and_then(|record| record.last_success_ms)
+            vm.recovery.backups.iter().find(|record| record.plan == plan.id).and_then(|record| record.last_success_ms)
         });
         let unmatched = plan.unmatched(&state).into_iter().map(|attribute| format!("{attribute} selects nothing"));
         Selection {

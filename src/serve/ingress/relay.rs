@@ -121,7 +121,7 @@ impl Relay {
     /// For a connection that an earlier daemon has opened. None if that run of the VM is no longer on this node.
     pub(super) async fn reclaim(&self, id: VmId, generation: u64) -> Option<Claim> {
         let vm = self.engine.state().vms.get(id).cloned()?;
-        if vm.node != Some(self.node) || vm.generation != generation || !vm.is_active() {
+        if vm.power.node != Some(self.node) || vm.power.generation != generation || !vm.power.is_active() {
             return None;
         }
         let slot = self.connections.take(id)?;
@@ -130,7 +130,7 @@ impl Relay {
 
     fn is_lost(&self, id: VmId) -> bool {
         let state = self.engine.state();
-        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.node?));
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node?));
         node.is_none_or(|node| node.lease.expired)
     }
 
@@ -141,7 +141,7 @@ impl Relay {
     /// Why a wake has failed.
     fn explain(&self, id: VmId, code: Code) -> Obstacle {
         let state = self.engine.state();
-        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.node?));
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node?));
         match code {
             _ if node.is_some_and(|node| !node.is_live()) => Obstacle::NodeUnreachable,
             Code::NoSpace => Obstacle::NoRoom,
@@ -151,13 +151,13 @@ impl Relay {
 
     /// True if the VM has stopped, moved or started again. Its end of a connection is then gone without a word.
     fn has_left(&self, before: &Vm) -> bool {
-        let place = |vm: &Vm| (vm.node, vm.generation, vm.is_active());
+        let place = |vm: &Vm| (vm.power.node, vm.power.generation, vm.power.is_active());
         self.engine.state().vms.get(before.id).is_none_or(|vm| place(vm) != place(before))
     }
 
     async fn connect(&self, vm: &Vm, port: u16) -> Result<GuestConnection, Obstacle> {
         let is_listed = vm.spec.serving.http.iter().any(|listed| listed.get() == port);
-        let Some(node) = vm.node.filter(|_| vm.actual == ActualState::Running && is_listed) else {
+        let Some(node) = vm.power.node.filter(|_| vm.power.actual == ActualState::Running && is_listed) else {
             return Err(Obstacle::NotRunning);
         };
         if node != self.node {

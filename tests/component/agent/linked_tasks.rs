@@ -35,8 +35,11 @@ async fn a_panic_in_a_linked_task_restarts_the_actor_and_spares_the_vm() {
     let mut fault = Some(Fault::Panic);
     fixture.host.set_rule(move |_, name| fault.take_if(|_| name == "guest"));
     let vm = start_cloud_vm(&fixture).await;
-    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.run.cloud_init.is_some()).await;
-    assert_eq!((observed.actual, observed.generation, fixture.host.launches(vm.0)), (ActualState::Running, 1, 1));
+    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.power.run.cloud_init.is_some()).await;
+    assert_eq!(
+        (observed.power.actual, observed.power.generation, fixture.host.launches(vm.0)),
+        (ActualState::Running, 1, 1)
+    );
     assert_eq!(count(&fixture, "vm").restarts, 1);
     let status = format!("{:?}", fixture.status());
     assert!(status.contains("the task cloud-init failed: it panicked: injected into guest"), "{status}");
@@ -48,8 +51,8 @@ async fn a_linked_task_that_keeps_panicking_is_reported_on_the_vm() {
     let fixture = Fixture::new().await;
     fixture.host.set_rule(|_, name| (name == "guest").then_some(Fault::Panic));
     let vm = start_cloud_vm(&fixture).await;
-    let observed = fixture.wait_until(vm, "given up", |vm| vm.error.is_some()).await;
-    let error = observed.error.as_deref().unwrap();
+    let observed = fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
+    let error = observed.power.error.as_deref().unwrap();
     assert!(error.contains("the task cloud-init failed"), "{error}");
     assert_eq!(count(&fixture, "vm").restarts, RestartPolicy::ACTOR.restarts_max as u64);
 }
@@ -61,7 +64,7 @@ async fn a_linked_task_ends_with_its_vm() {
     let before = tasks();
     fixture.host.set_rule(|_, name| (name == "guest").then_some(Fault::Hang));
     let vm = start_cloud_vm(&fixture).await;
-    fixture.wait_until(vm, "ready", |vm| vm.run.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
     advance(Duration::from_secs(1)).await;
     assert!(count(&fixture, "cloud-init").live > 0);
     fixture.send(vm, VmVerb::Kill).await.unwrap();

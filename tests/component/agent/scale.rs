@@ -29,7 +29,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     let new = (0..VMS).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
     fixture.engine.submit(root(), new).await.unwrap();
     send_to_all(&fixture, VmVerb::Start, |state| {
-        state.vms.iter().all(|vm| vm.actual == ActualState::Running && vm.run.guest_ready)
+        state.vms.iter().all(|vm| vm.power.actual == ActualState::Running && vm.power.run.guest_ready)
     })
     .await;
     println!("running after {:?}", started.elapsed());
@@ -37,7 +37,7 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     assert!(lines.contains(&("machines".to_owned(), VMS.to_string())), "{lines:?}");
     assert!(lines.contains(&("task".to_owned(), format!("vm/* {VMS}"))), "{lines:?}");
     send_to_all(&fixture, VmVerb::Stop { grace_ms: None }, |state| {
-        state.vms.iter().all(|vm| vm.actual == ActualState::Stopped)
+        state.vms.iter().all(|vm| vm.power.actual == ActualState::Stopped)
     })
     .await;
     println!("stopped after {:?}", started.elapsed());
@@ -102,7 +102,7 @@ async fn verbs_racing_with_actor_exit_are_not_lost() {
     }
     for vm in 1..=WRITERS {
         let observed = fixture.wait_until(VmId(vm), "settled", |vm| vm.is_settled()).await;
-        assert_eq!((observed.actual, fixture.host.resources(vm).len()), (ActualState::Stopped, 0));
+        assert_eq!((observed.power.actual, fixture.host.resources(vm).len()), (ActualState::Stopped, 0));
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }

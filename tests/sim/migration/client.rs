@@ -6,17 +6,17 @@ use blixard::engine::state::{ActualState, Vm};
 pub async fn act(client: &mut SimClient) {
     let world = client.world.clone();
     let node = world.name_of(world.random().index(world.nodes));
-    let is_running = |vm: &Vm| vm.actual == ActualState::Running;
+    let is_running = |vm: &Vm| vm.power.actual == ActualState::Running;
     let choice = world.random().below(300);
     match choice {
         0..15 => client.create_vm().await,
         15..35 => send(client, "start", |vm| !is_running(vm)).await,
-        35..38 => send(client, "resume", |vm| vm.actual == ActualState::Paused).await,
+        35..38 => send(client, "resume", |vm| vm.power.actual == ActualState::Paused).await,
         38..50 => send(client, "migrate", is_running).await,
         50..66 => send(client, &format!("migrate node={node}"), is_running).await,
         66..68 => send(client, "migrate bandwidth=1M", is_running).await,
         68..71 => send(client, "migrate-cancel", |vm| vm.operations.migration().is_some()).await,
-        71..73 => send(client, "snapshot", |vm| !vm.is_diskless()).await,
+        71..73 => send(client, "snapshot", |vm| !vm.spec.is_diskless()).await,
         73..83 => client.send_vm_verb().await,
         83..91 => client.send_node_verb().await,
         91..99 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),

@@ -66,18 +66,20 @@ pub struct MigrationCounts {
 impl MigrationCounts {
     /// Counts the decision in one entry's change to a VM, if there is one.
     pub fn record(&mut self, before: &State, old: &Vm, new: &Vm) {
-        let Some(migration) = old.operations.migration().filter(|migration| !new.is_in_migration(migration.id)) else {
+        let Some(migration) =
+            old.operations.migration().filter(|migration| !new.operations.is_in_migration(migration.id))
+        else {
             return;
         };
-        if new.run.migration_epoch != migration.id {
+        if new.power.run.migration_epoch != migration.id {
             self.failed += 1;
             return;
         }
-        let source = old.node.and_then(|id| before.nodes.get(id)).map(|node| node.schedule);
+        let source = old.power.node.and_then(|id| before.nodes.get(id)).map(|node| node.schedule);
         self.completed += 1;
         self.local_disk += u64::from(new.has_local_disk());
         self.shared_disk += u64::from(new.volume.shared_storage.is_some());
-        self.fenced += u64::from(new.run.fenced);
+        self.fenced += u64::from(new.power.run.fenced);
         self.drained += u64::from(matches!(source, Some(NodeScheduleState::Draining | NodeScheduleState::Leaving)));
     }
 

@@ -32,8 +32,9 @@ impl SnapshotOracle {
         }
         for (old, new) in after.vms.changed_since(&before.vms) {
             let Some((old, vm)) = old.zip(new) else { continue };
-            self.wakes += u64::from(old.is_asleep() && vm.is_waking());
-            self.resumes += u64::from(old.resume.is_some() && old.run.pid.is_none() && vm.run.pid.is_some());
+            self.wakes += u64::from(old.power.is_asleep() && vm.power.is_waking());
+            self.resumes +=
+                u64::from(old.power.resume.is_some() && old.power.run.pid.is_none() && vm.power.run.pid.is_some());
             self.follow_job(disks, before, after, old, vm);
             for snapshot in vm.volume.snapshots.iter().filter(|_| !vm.volume.is_missing()) {
                 let volumes = after.volumes.in_snapshot(vm, snapshot.id).map(|(volume, _)| volume.disk(after));

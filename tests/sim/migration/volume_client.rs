@@ -9,7 +9,8 @@ const VOLUME_NAMES: u64 = 6;
 const VMS_MAX: usize = 20;
 
 pub async fn act(client: &SimClient) {
-    let can_save = |vm: &Vm| vm.actual == ActualState::Running && !vm.is_diskless() && vm.volume.snapshots.len() < 3;
+    let can_save =
+        |vm: &Vm| vm.power.actual == ActualState::Running && !vm.spec.is_diskless() && vm.volume.snapshots.len() < 3;
     let choice = client.world.random().below(150);
     match choice {
         0..8 => create(client).await,
@@ -18,20 +19,20 @@ pub async fn act(client: &SimClient) {
         33..35 => tell_volume(client, "delete").await,
         35..37 => tell_volume(client, "set size=+1M").await,
         37..42 => send(client, "suspend", can_save).await,
-        42..54 => send(client, "start", |vm| !vm.is_active()).await,
+        42..54 => send(client, "start", |vm| !vm.power.is_active()).await,
         54..62 => send(client, "snapshot memory=yes", can_save).await,
         62..68 => send_for_snapshot(client, "revert name").await,
         68..72 => fork(client).await,
         72..75 => back_up(client).await,
         75..76 => drop(client.tree.write("backups/nightly/ctl", "delete").await),
         76..78 => cancel(client).await,
-        78..79 => send(client, "delete volumes=yes", |vm| !vm.is_active() && !vm.plugs.is_empty()).await,
+        78..79 => send(client, "delete volumes=yes", |vm| !vm.power.is_active() && !vm.devices.plugs.is_empty()).await,
         79..86 => send(client, "set idle=10s", can_save).await,
         86..89 => send(client, "set idle=10s reserve=no", can_save).await,
         89..100 => wake(client).await,
-        100..102 => send(client, "stop wake=yes", |vm| vm.is_asleep() || vm.is_falling_asleep()).await,
-        102 => send(client, "delete force=yes", |vm| vm.is_asleep()).await,
-        103..106 => send(client, "set memory=96M", |vm| vm.is_asleep()).await,
+        100..102 => send(client, "stop wake=yes", |vm| vm.power.is_asleep() || vm.is_falling_asleep()).await,
+        102 => send(client, "delete force=yes", |vm| vm.power.is_asleep()).await,
+        103..106 => send(client, "set memory=96M", |vm| vm.power.is_asleep()).await,
         _ => {}
     }
 }
@@ -54,7 +55,7 @@ async fn create(client: &SimClient) {
 
 pub async fn attach(client: &SimClient) {
     let Some(volume) = volume(client, |volume| volume.vm.is_none()) else { return };
-    send(client, &format!("attach volume={}", volume.name), |vm| vm.plugs.len() < 2).await;
+    send(client, &format!("attach volume={}", volume.name), |vm| vm.devices.plugs.len() < 2).await;
 }
 
 /// A simulated guest has no agent that could say whether the volume is in use.
@@ -70,7 +71,7 @@ async fn tell_volume(client: &SimClient, line: &str) {
 
 /// The command itself fails, for lack of a guest agent.
 async fn wake(client: &SimClient) {
-    let sleepers = client.vm_ids(|vm| vm.is_asleep() || vm.is_falling_asleep());
+    let sleepers = client.vm_ids(|vm| vm.power.is_asleep() || vm.is_falling_asleep());
     let Some(id) = pick(client, sleepers.into_iter()) else { return };
     let _refused = client.tree.request(&format!("vms/{id}/exec/new"), "arg=true").await;
 }

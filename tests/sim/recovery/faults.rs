@@ -8,8 +8,9 @@ use crate::operator::{id_of, root};
 use crate::run::Simulation;
 use crate::world::World;
 use blixard::engine::state::recovery::Outcome;
-use blixard::engine::state::{Command, Conditions, NodeId, NodeVerb, OperationKind, OperationVerb, State, Vm};
-use blixard::engine::state::{VmId, VmVerb, VolumeId};
+use blixard::engine::state::{
+    Command, Conditions, NodeId, NodeVerb, OperationKind, OperationVerb, State, Vm, VmId, VmVerb, VolumeId,
+};
 use std::collections::BTreeSet;
 
 /// Enough for the first VMs to start and be saved.
@@ -121,9 +122,9 @@ fn steps(world: &World, state: &State) -> Vec<(Step, Parties)> {
 
 fn step_of(world: &World, state: &State, vm: &Vm) -> Option<(Step, Parties)> {
     let Some(recovery) = vm.operations.recovery() else {
-        let record = vm.recovery.as_ref()?;
+        let record = vm.recovery.record.as_ref()?;
         let Outcome::Done { at_ms, .. } = record.outcome else { return None };
-        let parties = Parties { vm: vm.id, lost: host(record.node), acting: host(vm.node?) };
+        let parties = Parties { vm: vm.id, lost: host(record.node), acting: host(vm.power.node?) };
         return Some((Step::Committed { vm: vm.id, at_ms }, parties));
     };
     let parties = Parties { vm: vm.id, lost: host(recovery.from), acting: host(recovery.target) };

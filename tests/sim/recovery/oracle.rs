@@ -63,8 +63,8 @@ fn is_lost(state: &State, node: NodeId) -> bool {
 
 /// The VM's disks, each with its name in a backup.
 fn disks_of(state: &State, vm: &Vm) -> Vec<(DiskName, Disk)> {
-    let root = (!vm.is_diskless()).then(|| (None, vm.disk()));
-    let is_leaving = |id| vm.plug_of(id).is_some_and(|plug| matches!(plug.phase, PlugPhase::Removing { .. }));
+    let root = (!vm.spec.is_diskless()).then(|| (None, vm.disk()));
+    let is_leaving = |id| vm.devices.plug_of(id).is_some_and(|plug| matches!(plug.phase, PlugPhase::Removing { .. }));
     let staying = state.volumes.attached_to(vm).filter(|volume| !is_leaving(volume.id));
     let volumes = staying.map(|volume| (Some(volume.identity()), volume.disk(state)));
     root.into_iter().chain(volumes).collect()
@@ -149,9 +149,9 @@ impl RecoveryOracle {
     }
 
     fn follow_vm(&mut self, step: Step<'_>, old: &Vm, new: &Vm) {
-        if let Some(record) = &new.recovery
+        if let Some(record) = &new.recovery.record
             && let Outcome::Done { backup, .. } = &record.outcome
-            && old.recovery.as_ref().is_none_or(|earlier| earlier.outcome != record.outcome)
+            && old.recovery.record.as_ref().is_none_or(|earlier| earlier.outcome != record.outcome)
         {
             self.check_commit(step, old, new, record.node, backup.as_ref());
             self.pending.remove(&new.id);
@@ -256,7 +256,7 @@ impl RecoveryOracle {
     fn supersede(&mut self, step: Step<'_>, old: &Vm, from: NodeId) {
         let was_stated_falsely = self.false_statements.contains(&(from, old.id));
         let superseded = Superseded { seq: step.after.seq(), was_stated_falsely };
-        self.superseded.insert((old.id.0, host(from)), (old.generation, superseded));
+        self.superseded.insert((old.id.0, host(from)), (old.power.generation, superseded));
         if let Some(process) = step.world.vms().of_vm(host(from), old.id.0) {
             process.update_quietly(|status| status.superseded = Some(superseded));
             self.counts.superseded += u64::from(process.is_excused() && process.is_executing());

@@ -16,7 +16,7 @@ fn a_drain_migrates_four_vms_at_a_time_and_restarts_none() {
         assert_eq!(outgoing(&cluster), Vec::from_iter((vm..=6).take(4)));
         target_reports(&mut cluster, vm, RECEIVED);
     }
-    assert!(cluster.state.vms.iter().all(|vm| (vm.actual, vm.generation) == (ActualState::Running, 1)));
+    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual, vm.power.generation) == (ActualState::Running, 1)));
     assert_eq!(cluster.state.nodes.get(NodeId(BETA)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
@@ -26,10 +26,10 @@ fn a_vm_is_stopped_after_three_failures() {
     let vm = run_on_beta(&mut cluster, spec());
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
     for target in [GAMMA, DELTA, GAMMA] {
-        assert_eq!(cluster.expect_vm(vm).migration_target(), Some(NodeId(target)));
+        assert_eq!(cluster.expect_vm(vm).operations.migration_target(), Some(NodeId(target)));
         target_reports(&mut cluster, vm, failure());
     }
-    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopping);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn a_vm_is_stopped_if_no_node_has_its_hardware() {
         set_platform(&mut cluster, node, Platform { cpu_models: Vec::new(), ..platform() });
     }
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
-    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopping);
 }
 
 #[test]
@@ -88,5 +88,5 @@ fn groups_count_a_vm_on_its_target() {
 
     let vms = [(); 2].map(|()| start(&mut cluster, &together));
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
-    assert_eq!(vms.map(|vm| cluster.expect_vm(vm).migration_target()), [Some(NodeId(GAMMA)); 2]);
+    assert_eq!(vms.map(|vm| cluster.expect_vm(vm).operations.migration_target()), [Some(NodeId(GAMMA)); 2]);
 }

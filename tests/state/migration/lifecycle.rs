@@ -35,8 +35,11 @@ fn the_switch_over_moves_the_vm_its_disk_and_its_allocation() {
 
     target_reports(&mut cluster, 1, RECEIVED);
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.node, vm.run.pid, vm.generation, vm.is_settled()), (Some(NodeId(GAMMA)), Some(77), 1, true));
-    assert_eq!((vm.run.migration_epoch, vm.volume.id.copy, vm.volume.snapshots.len()), (id, id, 1));
+    assert_eq!(
+        (vm.power.node, vm.power.run.pid, vm.power.generation, vm.is_settled()),
+        (Some(NodeId(GAMMA)), Some(77), 1, true)
+    );
+    assert_eq!((vm.power.run.migration_epoch, vm.volume.id.copy, vm.volume.snapshots.len()), (id, id, 1));
     assert_eq!([BETA, GAMMA].map(|node| allocated(&cluster, node)), [(0, 0), needed]);
     assert_eq!(report_from(&mut cluster, BETA, 1, id, failure()).unwrap(), [Reply::Unchanged]);
     let exit = Command::VmReport { vm: VmId(1), generation: 1, report: VmReport::Ended };
@@ -65,7 +68,7 @@ fn every_other_end_has_an_event_and_excludes_the_switch_over() {
             let _ignored = report_from(&mut cluster, GAMMA, 1, id, RECEIVED);
             let vm = cluster.expect_vm(1);
             assert_eq!(
-                (vm.node, vm.operations.migration(), allocated(&cluster, GAMMA)),
+                (vm.power.node, vm.operations.migration(), allocated(&cluster, GAMMA)),
                 (Some(NodeId(BETA)), None, (0, 0)),
                 "{index}"
             );
@@ -142,7 +145,7 @@ fn a_target_without_the_hardware_is_excluded_and_explained() {
         assert_refused(&mut cluster, vm, migrate("gamma"), Code::NoSpace, hint);
         assert!(cluster.state.explain_vm(cluster.expect_vm(vm)).contains(hint));
         cluster.verb(vm, migrate("")).unwrap();
-        assert_eq!(cluster.expect_vm(vm).migration_target(), Some(NodeId(DELTA)));
+        assert_eq!(cluster.expect_vm(vm).operations.migration_target(), Some(NodeId(DELTA)));
     }
 }
 

@@ -65,7 +65,7 @@ fn settings_that_fail_twice_with_the_same_text_fail_both_callers() {
     let mut cluster = running();
     for (error, expected) in [(Some("refused"), "EIO"), (Some("refused"), "EIO"), (None, "done")] {
         let id = call(&mut cluster, set(SpecChanges { iops: Some(500), ..SpecChanges::default() }));
-        let change = DeviceChange::Settings { round: cluster.expect_vm(1).run.device_round.unwrap() };
+        let change = DeviceChange::Settings { round: cluster.expect_vm(1).power.run.device_round.unwrap() };
         node_report(&mut cluster, 1, VmReport::Device { change, error: error.map(str::to_owned) }).unwrap();
         assert_eq!(answer(&cluster, id), expected);
     }
@@ -76,7 +76,7 @@ fn changes_of_devices_in_one_operation_have_their_own_outcomes() {
     let mut cluster = forkable();
     let limits = set(SpecChanges { iops: Some(500), ..SpecChanges::default() });
     let calls = [detach("a"), limits, detach("a")].map(|verb| call(&mut cluster, verb));
-    let change = cluster.expect_vm(1).plugs[0].pending_change().unwrap();
+    let change = cluster.expect_vm(1).devices.plugs[0].pending_change().unwrap();
     node_report(&mut cluster, 1, VmReport::Device { change, error: Some("it is mounted".to_owned()) }).unwrap();
     settle(&mut cluster);
     assert_eq!(calls.map(|id| answer(&cluster, id)), ["EIO", "done", "EIO"]);
@@ -120,7 +120,7 @@ fn a_key_leads_to_the_same_work_also_after_a_lost_node() {
     expire_lease(&mut cluster, BETA);
     assert_eq!(calls.map(|id| answer(&cluster, id)), ["unknown"; 2]);
     settle(&mut cluster);
-    assert_eq!((calls.map(|id| answer(&cluster, id)), cluster.expect_vm(1).generation), (["done"; 2], 2));
+    assert_eq!((calls.map(|id| answer(&cluster, id)), cluster.expect_vm(1).power.generation), (["done"; 2], 2));
 }
 
 #[test]
@@ -170,7 +170,11 @@ fn a_sleeper_shuts_down_at_any_step_of_its_sleep() {
                 cluster.verb(1, verb).unwrap();
             }
             settle(&mut cluster);
-            assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).state_name()), ("done", expected), "{steps}");
+            assert_eq!(
+                (answer(&cluster, id), &*cluster.expect_vm(1).power.state_name()),
+                ("done", expected),
+                "{steps}"
+            );
         }
     }
 }
@@ -182,7 +186,7 @@ fn a_sleeper_without_room_keeps_its_memory_at_a_stop_and_refuses_a_restart() {
     run_on_beta(&mut cluster, VmSpec { memory_bytes: VM_MEMORY_BYTES, ..with_disk() });
     assert_eq!(try_call(&mut cluster, VmVerb::Restart), Err(Code::NoSpace));
     let id = call(&mut cluster, SHUT_DOWN);
-    assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).state_name()), ("done", "suspended"));
+    assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).power.state_name()), ("done", "suspended"));
     assert!(matches!(cluster.state.calls.get(id).unwrap().notes[..], [call::Note::Warning(_)]));
 }
 
@@ -196,11 +200,11 @@ fn only_a_verb_that_needs_the_guest_wakes_it() {
     );
     assert_eq!(call_all(&mut cluster, "nobody", vec![verb(1, VmVerb::Restart)]), Err(Code::Denied));
     let id = call(&mut cluster, set(SpecChanges { memory_bytes: Some(2 * memory), ..SpecChanges::default() }));
-    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).is_asleep()), ("done", true));
+    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).power.is_asleep()), ("done", true));
 
     let id = call(&mut cluster, detach("a"));
     settle(&mut cluster);
-    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).plugs.len()), ("done", 0));
+    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).devices.plugs.len()), ("done", 0));
     assert_eq!([cluster.expect_vm(1).effective_spec().memory_bytes, allocated(&cluster, BETA).0], [memory; 2]);
     assert!(run(&mut cluster, 1, VmVerb::Restart));
     assert_eq!(allocated(&cluster, BETA).0, 2 * memory);
@@ -212,7 +216,10 @@ fn a_forced_deletion_lets_a_sleeper_flush_its_volume() {
     let id = call(&mut cluster, FORCE_DELETE);
     (0..4).for_each(|_| step(&mut cluster));
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.actual, vm.run.guest_ready, vm.run.stop_grace_ms), (ActualState::Stopping, true, 10_000));
+    assert_eq!(
+        (vm.power.actual, vm.power.run.guest_ready, vm.power.run.stop_grace_ms),
+        (ActualState::Stopping, true, 10_000)
+    );
     assert_refused(&mut cluster, 1, VmVerb::Start, Code::Busy, "deleted");
     settle(&mut cluster);
     assert_eq!((answer(&cluster, id), cluster.find_vm(1), cluster.state.volumes.iter().count()), ("done", None, 1));
@@ -284,7 +291,7 @@ fn a_sleeper_that_fails_to_wake_keeps_its_unwritten_data_at_a_forced_deletion() 
     let mut cluster = asleep_with_volume();
     let id = call(&mut cluster, FORCE_DELETE);
     node_report(&mut cluster, 1, VmReport::Failed { message: "no".to_owned(), may_retry: false }).unwrap();
-    assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).state_name()), ("EBUSY", "suspended"));
+    assert_eq!((answer(&cluster, id), &*cluster.expect_vm(1).power.state_name()), ("EBUSY", "suspended"));
 }
 
 proptest! {
@@ -303,7 +310,7 @@ proptest! {
             match verbs.get(action) {
                 _ if cluster.find_vm(1).is_none() => break,
                 Some(verb) => calls.extend(try_call(&mut cluster, verb.clone())),
-                None if action == 14 && cluster.expect_vm(1).is_asleep() => drop(wake(&mut cluster)),
+                None if action == 14 && cluster.expect_vm(1).power.is_asleep() => drop(wake(&mut cluster)),
                 None if action == 15 => drop(node_report(&mut cluster, 1, VmReport::Idle)),
                 None if action == 16 => settle(&mut cluster),
                 None => step(&mut cluster),

@@ -74,7 +74,7 @@ fn warnings_of(cluster: &mut Cluster, command: Command) -> String {
 }
 
 fn change_device(cluster: &mut Cluster, vm: u64, error: Option<&str>) {
-    if let Some(change) = cluster.expect_vm(vm).plugs.iter().find_map(|plug| plug.pending_change()) {
+    if let Some(change) = cluster.expect_vm(vm).devices.plugs.iter().find_map(|plug| plug.pending_change()) {
         node_report(cluster, vm, VmReport::Device { change, error: error.map(str::to_owned) }).unwrap();
     }
 }
@@ -182,7 +182,7 @@ proptest! {
         }
         for (number, (action, vm, name, node)) in steps.into_iter().enumerate() {
             let (name, (node, node_name)) = (NAMES[name], NODES[node]);
-            let is_active = cluster.expect_vm(vm).is_active();
+            let is_active = cluster.expect_vm(vm).power.is_active();
             let report = match action {
                 0..3 => next_report(cluster.expect_vm(vm)),
                 3 => Some(VmReport::Failed { message: "crashed".to_owned(), may_retry: true }),
@@ -226,7 +226,7 @@ fn a_device_passes_on_only_once_its_guest_has_released_it() {
     assert_refused(&mut cluster, 2, setting("hostdev+=a"), Code::Busy, "still being removed");
     change_device(&mut cluster, 2, Some("the guest has not released it"));
     assert_eq!(cluster.expect_vm(2).spec.hostdevs, ["a"]);
-    assert_eq!(cluster.expect_vm(1).actual, ActualState::Waiting);
+    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Waiting);
     assert!(run(&mut cluster, 2, setting("hostdev-=a")));
     assert_eq!(cluster.state.hostdev_holder("a", NodeId(GAMMA)), Some(VmId(1)));
 
@@ -391,7 +391,7 @@ fn a_drain_restarts_it_only_where_its_device_is() {
     let mut cluster = holding();
     let warning = warnings_of(&mut cluster, node_verb(BETA, NodeVerb::Drain));
     assert!(warning.contains("it stays on beta") && warning.contains("gamma has no device"), "{warning}");
-    assert_eq!(cluster.expect_vm(1).actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Running);
     kill(&mut cluster, 1);
     assert_eq!(node_of(&cluster, 1), Some(BETA), "a stopped VM stays with its device too");
 
@@ -425,8 +425,8 @@ fn problems_last_only_as_long_as_the_process_and_the_plug() {
     for ending in [VmVerb::Kill, VmVerb::Restart, setting("hostdev=")] {
         let mut cluster = holding();
         node_report(&mut cluster, 1, VmReport::HostdevProblems(vec![problem("stick"), problem("other")])).unwrap();
-        assert_eq!(cluster.expect_vm(1).hostdev_problems(), [problem("stick")]);
+        assert_eq!(cluster.expect_vm(1).power.hostdev_problems(), [problem("stick")]);
         assert!(run(&mut cluster, 1, ending));
-        assert!(cluster.expect_vm(1).hostdev_problems().is_empty());
+        assert!(cluster.expect_vm(1).power.hostdev_problems().is_empty());
     }
 }

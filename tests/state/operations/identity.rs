@@ -12,7 +12,7 @@ fn running_foreign(uuid: Option<&str>) -> Cluster {
 }
 
 fn generation_id(cluster: &Cluster, vm: u64) -> String {
-    cluster.expect_vm(vm).generation_id(&cluster.state).unwrap()
+    blixard::engine::state::vm::generation_id(cluster.expect_vm(vm), &cluster.state).unwrap()
 }
 
 fn warm_snapshot() -> VmVerb {
@@ -63,5 +63,5 @@ fn a_guest_with_qemu_ga_is_ready_as_soon_as_it_resumes() {
         }
     }
     let vm = cluster.expect_vm(1);
-    assert!(vm.generation == 2 && vm.run.has_qemu_ga && vm.is_ready());
+    assert!(vm.power.generation == 2 && vm.power.run.has_qemu_ga && vm.is_ready());
 }

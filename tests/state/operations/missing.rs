@@ -20,7 +20,7 @@ pub(super) fn start(cluster: &mut Cluster, [gamma, delta]: [Option<FoundVolume>;
     let round = cluster.expect_vm(1).volume.search().unwrap().round;
     cluster.report(1, VmReport::VolumeSearched { round, found: None }).unwrap();
     for (node, found) in [(GAMMA, gamma), (DELTA, delta)] {
-        assert_eq!(cluster.expect_vm(1).actual, ActualState::Waiting);
+        assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Waiting);
         let report = VmReport::VolumeSearched { round, found };
         submit_from(cluster, node, Command::VmReport { vm: VmId(1), generation: 0, report }).unwrap();
     }
@@ -33,13 +33,17 @@ fn a_start_without_the_disk_is_refused_until_the_disk_is_given_up() {
     lose_disk(&mut cluster);
     start(&mut cluster, [None, None]);
     let vm = cluster.expect_vm(1);
-    assert!(vm.actual == ActualState::Failed && vm.is_settled() && vm.error.as_ref().unwrap().contains("blank-disk"));
+    assert!(
+        vm.power.actual == ActualState::Failed
+            && vm.is_settled()
+            && vm.power.error.as_ref().unwrap().contains("blank-disk")
+    );
     assert_eq!(back_up(&mut cluster), Err(Code::Invalid));
 
     cluster.verb(1, VmVerb::BlankDisk).unwrap();
     cluster.verb(1, VmVerb::Start).unwrap();
     let blank = cluster.expect_vm(1).clone();
-    assert_eq!(blank.actual, ActualState::Starting);
+    assert_eq!(blank.power.actual, ActualState::Starting);
     kill(&mut cluster, 1);
     cluster.verb(1, VmVerb::Delete).unwrap();
     node_report(&mut cluster, 1, VmReport::Removed).unwrap();
@@ -57,7 +61,10 @@ fn the_vm_starts_at_the_newest_copy_with_the_snapshots_of_its_files() {
     let newer = DiskId { since: 0, copy: 5_000 };
     start(&mut cluster, [Some(found(DiskId::default(), &[])), Some(found(newer, &[kept, 9_000]))]);
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.node, vm.actual, vm.volume.found_as), (Some(NodeId(DELTA)), ActualState::Starting, Some(newer)));
+    assert_eq!(
+        (vm.power.node, vm.power.actual, vm.volume.found_as),
+        (Some(NodeId(DELTA)), ActualState::Starting, Some(newer))
+    );
     take(&mut cluster);
     let snapshots = cluster.expect_vm(1).volume.snapshots.iter().map(|snapshot| (&*snapshot.name, snapshot.id.0));
     assert_eq!(snapshots.collect::<Vec<_>>(), [("snap-2", kept), ("found-3", 9_000), ("snap-4", 9_001)]);
@@ -72,5 +79,5 @@ fn a_copy_that_a_migration_has_outdated_is_not_adopted() {
     }
     lose_disk(&mut cluster);
     start(&mut cluster, [Some(found(DiskId::default(), &[])), None]);
-    assert!(cluster.expect_vm(1).error.as_ref().unwrap().contains("node 'gamma' has only an older copy"));
+    assert!(cluster.expect_vm(1).power.error.as_ref().unwrap().contains("node 'gamma' has only an older copy"));
 }

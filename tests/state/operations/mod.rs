@@ -32,7 +32,7 @@ fn running() -> Cluster {
 
 fn kill(cluster: &mut Cluster, vm: u64) {
     cluster.verb(vm, VmVerb::Kill).unwrap();
-    if cluster.expect_vm(vm).is_active() {
+    if cluster.expect_vm(vm).power.is_active() {
         node_report(cluster, vm, VmReport::Ended).unwrap();
     }
 }

@@ -32,7 +32,7 @@ fn lose_and_wait(cluster: &mut Cluster) {
 
 #[track_caller]
 fn assert_says(cluster: &Cluster, hint: &str) {
-    let error = &cluster.expect_vm(1).error;
+    let error = &cluster.expect_vm(1).power.error;
     assert!(error.as_ref().is_some_and(|error| error.contains(hint)), "{error:?}");
 }
 
@@ -47,12 +47,12 @@ fn it_acts_when_its_wait_is_over_and_no_sooner() {
     let mut cluster = guarded();
     expire_lease(&mut cluster, BETA);
     wait(&mut cluster, 5 * MINUTE_MS - 1);
-    assert_eq!((cluster.expect_vm(1).actual, target_of(&cluster, 1)), (ActualState::Waiting, None));
+    assert_eq!((cluster.expect_vm(1).power.actual, target_of(&cluster, 1)), (ActualState::Waiting, None));
     assert_says(&cluster, "unless node 'beta' returns");
     wait(&mut cluster, 1);
     restore(&mut cluster, 1);
     assert_is(&cluster, 1, ActualState::Starting, GAMMA);
-    assert!(cluster.expect_vm(1).run.fenced);
+    assert!(cluster.expect_vm(1).power.run.fenced);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_node_that_reboots_in_time_keeps_the_vm_and_its_next_loss_waits_anew() {
     wait(&mut cluster, 4 * MINUTE_MS);
     renew(&mut cluster, BETA);
     assert_is(&cluster, 1, ActualState::Starting, BETA);
-    assert_eq!(cluster.expect_vm(1).recovery, None);
+    assert_eq!(cluster.expect_vm(1).recovery.record, None);
     expire_lease(&mut cluster, BETA);
     wait(&mut cluster, 4 * MINUTE_MS);
     assert_eq!(target_of(&cluster, 1), None);
@@ -170,7 +170,7 @@ fn its_owner_can_call_it_off_until_the_commit() {
             cluster.verb(1, verb.clone()).unwrap();
             wait(&mut cluster, 5 * MINUTE_MS);
             assert_eq!((target_of(&cluster, 1), node_of(&cluster, 1)), (None, Some(BETA)), "{verb:?}");
-            assert!(!cluster.expect_vm(1).awaits_recovery());
+            assert!(!cluster.expect_vm(1).recovery.awaits_recovery());
         }
     }
 }

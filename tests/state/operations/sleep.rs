@@ -3,6 +3,7 @@
 use super::volumes::{next_report, run, settle};
 use super::*;
 use crate::cluster::VM_MEMORY_BYTES;
+use blixard::engine::state::vm::kept_awake_by;
 use proptest::prelude::*;
 
 pub(super) fn sleepy(is_reserved: bool) -> VmVerb {
@@ -21,14 +22,14 @@ pub(super) fn ready(is_reserved: bool) -> Cluster {
 pub(super) fn idle(cluster: &mut Cluster) -> String {
     node_report(cluster, 1, VmReport::Idle).unwrap();
     settle(cluster);
-    cluster.expect_vm(1).state_name()
+    cluster.expect_vm(1).power.state_name()
 }
 
 /// The report comes from alpha, which does not have the VM.
 pub(super) fn wake(cluster: &mut Cluster) -> String {
     cluster.report(1, VmReport::Wake).unwrap();
     settle(cluster);
-    cluster.expect_vm(1).state_name()
+    cluster.expect_vm(1).power.state_name()
 }
 
 #[test]
@@ -36,11 +37,11 @@ fn its_use_is_shown_only_while_it_is_awake_and_changes_no_version() {
     let mut cluster = ready(true);
     let version = cluster.expect_vm(1).version;
     node_report(&mut cluster, 1, VmReport::KeptAwake { by: "a client".into() }).unwrap();
-    assert_eq!((cluster.expect_vm(1).kept_awake_by(), cluster.expect_vm(1).version), (Some("a client"), version));
+    assert_eq!((kept_awake_by(&cluster.expect_vm(1)), cluster.expect_vm(1).version), (Some("a client"), version));
     idle(&mut cluster);
-    assert_eq!(cluster.expect_vm(1).kept_awake_by(), None);
+    assert_eq!(kept_awake_by(&cluster.expect_vm(1)), None);
     wake(&mut cluster);
-    assert_eq!(cluster.expect_vm(1).kept_awake_by(), None);
+    assert_eq!(kept_awake_by(&cluster.expect_vm(1)), None);
 }
 
 proptest! {
@@ -70,7 +71,7 @@ proptest! {
                 (same, _) => same,
             };
             has_memory = state == "running" || state == "asleep" && has_memory && wants_memory;
-            assert_eq!(cluster.expect_vm(1).state_name(), state);
+            assert_eq!(cluster.expect_vm(1).power.state_name(), state);
             assert_eq!(allocated(&cluster, BETA).0 > 0, has_memory);
             assert_eq!(cluster.state.usage_of(&cluster.expect_vm(1).owner).memory_bytes > 0, has_memory);
         }
@@ -97,11 +98,11 @@ fn without_a_reservation_a_wake_may_find_no_room() {
     idle(&mut cluster);
     let large = run_on_beta(&mut cluster, VmSpec { memory_bytes: VM_MEMORY_BYTES, ..with_disk() });
     assert_eq!(wake(&mut cluster), "asleep");
-    assert!(cluster.expect_vm(1).error.as_ref().unwrap().starts_with("it cannot wake: no capacity"));
+    assert!(cluster.expect_vm(1).power.error.as_ref().unwrap().starts_with("it cannot wake: no capacity"));
     kill(&mut cluster, large);
     tell_node(&mut cluster, BETA, NodeVerb::Cordon);
     assert_eq!(wake(&mut cluster), "running");
-    assert_eq!(cluster.expect_vm(1).error, None);
+    assert_eq!(cluster.expect_vm(1).power.error, None);
 }
 
 #[test]
@@ -111,7 +112,7 @@ fn a_drain_moves_the_reservation_and_a_lost_disk_ends_it() {
     assert_refused(&mut cluster, 1, VmVerb::Delete, Code::Busy, "asleep");
     let reserved = allocated(&cluster, BETA).0;
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
-    assert!(cluster.expect_vm(1).is_asleep());
+    assert!(cluster.expect_vm(1).power.is_asleep());
     assert_eq!([allocated(&cluster, BETA).0, allocated(&cluster, GAMMA).0], [0, reserved]);
     lose_disk(&mut cluster);
     assert_eq!(allocated(&cluster, GAMMA).0, 0);

@@ -1,6 +1,7 @@
 //! Derives a guest's policy from the replicated state.
 
 use blixard_engine_state::secret::Secret;
+use blixard_engine_state::vm::usable_secrets;
 use blixard_engine_state::{Guest, State};
 use blixard_gateway::egress::guard::AddressGuard;
 use blixard_gateway::egress::policy::{Policy, Proxy};
@@ -45,7 +46,7 @@ fn proxy(state: &State) -> Option<Proxy> {
 /// The secrets with hosts that the guest may use now.
 pub(super) fn bound_secrets(state: &State, guest: Guest) -> Vec<Arc<Secret>> {
     let wanted = match guest {
-        Guest::Vm(id) => state.vms.get(id).map(|vm| (&*vm.owner, vm.usable_secrets())),
+        Guest::Vm(id) => state.vms.get(id).map(|vm| (&*vm.owner, usable_secrets(vm))),
         Guest::Job(id) => state.jobs.get(id).map(|job| (&*job.owner, job.spec.secrets.to_vec())),
     };
     let (owner, wanted) = wanted.unwrap_or_default();

@@ -51,9 +51,10 @@ pub(crate) async fn install(
 pub(crate) async fn follow(shared: &AgentShared) -> Result<(), String> {
     let runs = |state: &State| {
         let with_secrets = state.vms.on_node(shared.options.node).filter(|vm| !vm.spec.service.secrets.is_empty());
-        let ready = with_secrets
-            .filter(|vm| vm.actual == ActualState::Running && vm.run.guest_ready && !vm.is_preparing_service());
-        ready.map(|vm| (vm.id, vm.generation)).collect()
+        let ready = with_secrets.filter(|vm| {
+            vm.power.actual == ActualState::Running && vm.power.run.guest_ready && !vm.power.is_preparing_service()
+        });
+        ready.map(|vm| (vm.id, vm.power.generation)).collect()
     };
     for_each_key(&shared.engine, ObjectKind::Vm, runs, |(vm, generation)| follow_run(shared, vm, generation)).await
 }

@@ -6,6 +6,7 @@ use crate::instances::Instances;
 use blixard_engine::Engine;
 use blixard_engine_adapters::breaker::{BACKOFF_MAX, Breaker};
 use blixard_engine_host::net::ServiceMode;
+use blixard_engine_state::vm::{is_checked, needs_health_restart};
 use blixard_engine_state::{Command, HealthState, Node, NodeId, Vm, VmId, VmReport};
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -97,13 +98,17 @@ impl Monitors {
     fn current(&self, vm: &Vm) -> Option<Arc<Vm>> {
         let state = self.engine.state();
         let is_live = state.nodes.get(self.node).is_some_and(Node::is_live);
-        state.vms.get(vm.id).filter(|now| is_live && now.generation == vm.generation && now.is_checked()).cloned()
+        state
+            .vms
+            .get(vm.id)
+            .filter(|now| is_live && now.power.generation == vm.power.generation && is_checked(now))
+            .cloned()
     }
 
     async fn restart_if_due(&self, vm: &Vm, restart_at: &mut Option<Instant>) {
-        let Some(current) = self.current(vm).filter(|current| current.needs_health_restart()) else { return };
+        let Some(current) = self.current(vm).filter(|current| needs_health_restart(current)) else { return };
         let now = Instant::now();
-        if now < *restart_at.get_or_insert_with(|| restart_time(current.health_restarts(), now)) {
+        if now < *restart_at.get_or_insert_with(|| restart_time(current.power.health_restarts(), now)) {
             return;
         }
         if let Err(refusal) = self.report(vm, VmReport::RestartUnhealthy).await {
@@ -116,7 +121,7 @@ impl Monitors {
         let _permit = self.reports.acquire().await;
         Box::pin(blixard_engine::report(
             &self.engine,
-            &[Command::VmReport { vm: vm.id, generation: vm.generation, report }],
+            &[Command::VmReport { vm: vm.id, generation: vm.power.generation, report }],
         ))
         .await
     }
@@ -124,7 +129,7 @@ impl Monitors {
 
 /// True if the log lacks this result. Another reason for the same state is no news.
 fn is_news(vm: &Vm, state: HealthState, reason: &str) -> bool {
-    let has_reason = vm.health.as_ref().is_some_and(|health| !health.reason.is_empty());
+    let has_reason = vm.power.health.as_ref().is_some_and(|health| !health.reason.is_empty());
     vm.health() != Some(state) || (state == HealthState::Unknown && has_reason == reason.is_empty())
 }
 

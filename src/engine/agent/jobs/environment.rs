@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use blixard_engine_adapters::secrets::AttemptSecret;
 use blixard_engine_adapters::{AdapterError, JobBootImage};
 use blixard_engine_hypervisor::HypervisorError;
+use blixard_engine_state::vm::usable_secrets;
 use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
 use blixard_guest::container::ContainerConfig;
 use blixard_text::size;
@@ -81,7 +82,9 @@ pub(super) async fn variables(shared: &JobsShared, job: &Job) -> Result<Variable
     let mut all = Variables { env: spec.env.to_vec(), secrets: open_secrets(store, &job.owner, &spec.secrets).await? };
     let state = shared.engine.state();
     // A container's agent adds those that its service has.
-    let Some(vm) = spec.vm.and_then(|id| state.vms.get(id)).filter(|vm| !vm.is_container()) else { return Ok(all) };
+    let Some(vm) = spec.vm.and_then(|id| state.vms.get(id)).filter(|vm| !vm.boot.is_container()) else {
+        return Ok(all);
+    };
     // The VM may have passed to another user while the job was queued.
     if !state.may(&job.owner, AccessTarget::Vm(vm.id), Permission::Use) {
         return Ok(all);
@@ -89,7 +92,7 @@ pub(super) async fn variables(shared: &JobsShared, job: &Job) -> Result<Variable
     let is_own =
         |name: &str| spec.env.iter().any(|(own, _)| own == name) || spec.secrets.iter().any(|own| own.variable == name);
     all.env.extend(vm.effective_spec().service.env.iter().filter(|(name, _)| !is_own(name)).cloned());
-    let mut secrets = vm.usable_secrets();
+    let mut secrets = usable_secrets(vm);
     secrets.retain(|secret| !is_own(&secret.variable));
     all.secrets.extend(open_secrets(store, &vm.owner, &secrets).await?);
     Ok(all)

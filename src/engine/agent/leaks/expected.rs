@@ -48,16 +48,16 @@ pub(super) fn of_node(state: &Arc<State>, node: NodeId, host: &HostProfile) -> E
 }
 
 fn is_running(vm: &Vm) -> bool {
-    matches!(vm.actual, ActualState::Running | ActualState::Paused)
+    matches!(vm.power.actual, ActualState::Running | ActualState::Paused)
 }
 
 fn describe(vm: &Vm) -> String {
-    let actual = if is_running(vm) { ActualState::Running } else { vm.actual };
-    format!("vm {} is {actual} (generation {})", vm.id, vm.generation)
+    let actual = if is_running(vm) { ActualState::Running } else { vm.power.actual };
+    format!("vm {} is {actual} (generation {})", vm.id, vm.power.generation)
 }
 
 fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &HostProfile) {
-    let (id, is_here) = (vm.id.0, vm.node == Some(node));
+    let (id, is_here) = (vm.id.0, vm.power.node == Some(node));
     let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
     let moving = vm.operations.storage_move().filter(|disk| disk.volume.is_none());
     if allow_shared(
@@ -77,7 +77,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
     // While the state does not know where a disk is, every node keeps its copy.
     let is_sought = vm.volume.contents != Contents::Blank;
     if is_here
-        || vm.recovery_target_of(None) == Some(node)
+        || vm.operations.recovery_target_of(None) == Some(node)
         || (vm.has_local_disk() && vm.disk_node().map_or(is_sought, |holder| holder == node))
     {
         // Run directories are kept for their console logs, and the socket files in them stay too.
@@ -87,7 +87,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         return;
     }
     let reason = describe(vm);
-    if matches!(vm.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
+    if matches!(vm.power.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
     } else if host.has_qemu
         && !vm.volume.is_on_ceph()
@@ -99,7 +99,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         }
     }
     if is_running(vm) {
-        let run_dir = format!("vms/{id}/{}", vm.generation);
+        let run_dir = format!("vms/{id}/{}", vm.power.generation);
         for socket in CONTROL_SOCKETS.iter().filter(|_| host.has_qemu) {
             expected.require(Kind::Socket, format!("{run_dir}/{socket}"), &reason);
         }
@@ -132,7 +132,7 @@ fn has_disk(vm: &Vm, has_marker: bool) -> bool {
         Contents::Unconfirmed => has_marker,
         Contents::Blank | Contents::Missing(_) => false,
     };
-    let is_at_rest = vm.operations.disk_move().is_none() && !vm.is_disk_being_written();
+    let is_at_rest = vm.operations.disk_move().is_none() && !vm.operations.is_disk_being_written();
     vm.effective_spec().disk_bytes.is_some() && is_at_rest && (is_running(vm) || was_created)
 }
 
@@ -181,8 +181,12 @@ fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names:
     }
     let running = |id: u64| state.vms.get(VmId(vm_of_card(id))).filter(|vm| is_running(vm)).map(|vm| describe(vm));
     for vm in state.vms.on_node(node) {
-        for card in
-            vm.plugs.iter().filter(|plug| plug.pending_change().is_some()).map(|plug| card_id(vm.id.0, plug.slot))
+        for card in vm
+            .devices
+            .plugs
+            .iter()
+            .filter(|plug| plug.pending_change().is_some())
+            .map(|plug| card_id(vm.id.0, plug.slot))
         {
             topology.guests.remove(&card);
             expected.allow(Kind::Tap, names.tap(card));

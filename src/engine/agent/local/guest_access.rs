@@ -5,8 +5,8 @@ use crate::vm::service::environment;
 use blixard_engine::local::Awake;
 use blixard_engine::{GuestAccess, until};
 use blixard_engine_hypervisor::HypervisorError;
-use blixard_engine_state::Guest;
-use blixard_engine_state::{Vm, VmId};
+use blixard_engine_state::vm::service_state;
+use blixard_engine_state::{Guest, Vm, VmId};
 use blixard_guest::client::GuestClient;
 use blixard_guest::qemu_ga::QemuGa;
 use blixard_text::Refusal;
@@ -43,7 +43,7 @@ impl GuestAccess for Agent {
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move {
-            let is_resuming = |vm: &Arc<Vm>| vm.is_resuming();
+            let is_resuming = |vm: &Arc<Vm>| vm.power.is_resuming();
             until(&shared.engine, || !shared.engine.state().vms.get(vm).is_some_and(is_resuming)).await;
             // A restarted daemon serves the tree before it has adopted its running VMs.
             let instance = shared.instances.wait_for(vm).await;
@@ -62,13 +62,14 @@ impl GuestAccess for Agent {
     fn prepare_exec(&self, id: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>> {
         let current = move || self.0.engine.state().vms.get(id).cloned();
         Box::pin(async move {
-            if let Some(vm) = current().filter(|vm| vm.run.has_qemu_ga) {
+            if let Some(vm) = current().filter(|vm| vm.power.run.has_qemu_ga) {
                 return environment::for_qemu_ga(&self.0, &vm).await;
             }
             // A command would otherwise write to the first disk, where a volume is about to be mounted.
             let is_preparing = || {
-                current()
-                    .is_some_and(|vm| vm.is_preparing_service() || vm.service_state().is_some() && !vm.run.guest_ready)
+                current().is_some_and(|vm| {
+                    vm.power.is_preparing_service() || service_state(&vm).is_some() && !vm.power.run.guest_ready
+                })
             };
             timeout(PREPARE_TIMEOUT, until(&self.0.engine, || !is_preparing())).await.map_err(|_| {
                 Refusal::busy(format!("busy: VM {id} is preparing its image or volumes; vms/{id}/ready waits for that"))
@@ -78,7 +79,9 @@ impl GuestAccess for Agent {
                 let _reported = blixard_guest::tree::mount(&*self.guest(id).await?).await;
             }
             match current() {
-                Some(vm) if !vm.is_container() => environment::for_exec(&self.0, &vm, &*self.guest(id).await?).await,
+                Some(vm) if !vm.boot.is_container() => {
+                    environment::for_exec(&self.0, &vm, &*self.guest(id).await?).await
+                }
                 // Its agent has them from the supervisor.
                 _ => Ok(Vec::new()),
             }

@@ -54,7 +54,7 @@ impl DiskWrites {
     /// Ends a write that a previous run of the daemon has begun, or the VM's previous node.
     pub(crate) fn take_over(&self, before: Option<&Vm>, vm: &Vm) -> Result<()> {
         let is_here = |vm: &Vm| vm.disk_node() == Some(self.volumes.node);
-        let has_arrived = vm.is_disk_being_written() && is_here(vm) && !before.is_some_and(is_here);
+        let has_arrived = vm.operations.is_disk_being_written() && is_here(vm) && !before.is_some_and(is_here);
         if has_arrived { self.spawn(DiskKey::Root(vm.id), None) } else { Ok(()) }
     }
 

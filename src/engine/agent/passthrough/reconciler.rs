@@ -101,7 +101,7 @@ impl Reconciler {
                 problems.push(HostdevProblem { name: plug.name.clone(), reason: error.to_string() });
             }
         }
-        if self.engine.state().vms.get(vm).is_none_or(|vm| vm.hostdev_problems() == problems) {
+        if self.engine.state().vms.get(vm).is_none_or(|vm| vm.power.hostdev_problems() == problems) {
             return is_settled;
         }
         let command = Command::VmReport { vm, generation, report: VmReport::HostdevProblems(problems) };

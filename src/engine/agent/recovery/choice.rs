@@ -55,7 +55,7 @@ impl Choice {
             }
         }
         candidates.retain(|backup| !self.damaged.contains(backup));
-        Ok(candidates.into_iter().max_by_key(|backup| vm.rank_of(backup)))
+        Ok(candidates.into_iter().max_by_key(|backup| vm.recovery.rank_of(backup)))
     }
 
     pub(super) fn reject(&mut self, backup: &SavedBackup, reason: &str) {

@@ -2,6 +2,7 @@
 
 use crate::AgentShared;
 use blixard_engine::local::Awake;
+use blixard_engine_state::vm::check_wake;
 use blixard_engine_state::{Command, Principal, Vm, VmId, VmReport};
 use blixard_text::{Code, Refusal};
 use parking_lot::Mutex;
@@ -107,16 +108,17 @@ async fn wake(shared: &AgentShared, id: VmId) -> Result<(), Refusal> {
     loop {
         let state = shared.engine.state();
         match state.vms.get(id) {
-            Some(vm) if vm.is_asleep() => {
-                let possible = vm.check_wake(&state);
+            Some(vm) if vm.power.is_asleep() => {
+                let possible = check_wake(vm, &state);
                 // Requests that keep failing must not fill the log.
-                let is_recorded = possible.as_ref().is_err_and(|refusal| vm.error.as_deref() == Some(&refusal.message));
+                let is_recorded =
+                    possible.as_ref().is_err_and(|refusal| vm.power.error.as_deref() == Some(&refusal.message));
                 if !is_recorded {
                     submit(shared, vm, VmReport::Wake).await?;
                 }
                 possible?;
             }
-            Some(vm) if vm.is_falling_asleep() || vm.is_waking() => {
+            Some(vm) if vm.is_falling_asleep() || vm.power.is_waking() => {
                 if state.is_on_lost_node(vm) {
                     return Err(Refusal::new(Code::HostDown, format!("the node of VM {id} is lost")));
                 }
@@ -129,7 +131,7 @@ async fn wake(shared: &AgentShared, id: VmId) -> Result<(), Refusal> {
 
 /// Unlike other reports, these are not repeated: clients are waiting.
 pub(super) async fn submit(shared: &AgentShared, vm: &Vm, report: VmReport) -> Result<(), Refusal> {
-    let command = Command::VmReport { vm: vm.id, generation: vm.generation, report };
+    let command = Command::VmReport { vm: vm.id, generation: vm.power.generation, report };
     shared.engine.submit(Principal::Agent, vec![command]).await.map(drop)
 }
 

@@ -6,6 +6,7 @@ use super::gate::{ClientKind, Gate, admit, submit};
 use super::reason::Reporter;
 use crate::AgentShared;
 use blixard_engine::until;
+use blixard_engine_state::vm::{is_at_rest, sleep_obstacle};
 use blixard_engine_state::{ActualState, State, Vm, VmId, VmReport};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -29,7 +30,7 @@ pub(super) async fn watch(shared: &AgentShared, host: &HostConnections, id: VmId
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let sample = host.sample(shared, SAMPLE_INTERVAL / 2).await;
-        let Some(vm) = current().filter(|vm| vm.is_active()) else { return };
+        let Some(vm) = current().filter(|vm| vm.power.is_active()) else { return };
         let connected = connections.update(&shared.engine.state(), &vm, &sample);
         let mut reasons = uses(shared, &gate, &vm, began, connected);
         if !reasons.is_empty() {
@@ -64,7 +65,7 @@ pub(super) async fn watch(shared: &AgentShared, host: &HostConnections, id: VmId
 /// How long the VM has been running. Zero while it starts.
 fn uptime(shared: &AgentShared, id: VmId) -> Duration {
     let state = shared.engine.state();
-    let Some(started) = state.vms.get(id).and_then(|vm| vm.run.started) else { return Duration::ZERO };
+    let Some(started) = state.vms.get(id).and_then(|vm| vm.power.run.started) else { return Duration::ZERO };
     let now = shared.engine.time().unwrap_or(state.now());
     Duration::from_millis(now.millis().saturating_sub(started.millis()))
 }
@@ -74,9 +75,9 @@ fn uses(shared: &AgentShared, gate: &Gate, vm: &Vm, began: Instant, connected: V
     let mut uses = Vec::from_iter(gate.take_clients().iter().map(ToString::to_string));
     uses.extend(activity::child_jobs(&shared.engine.state(), vm));
     uses.extend(connected);
-    let is_up = vm.actual == ActualState::Running && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
+    let is_up = vm.power.actual == ActualState::Running && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
     if !is_up {
-        uses.push(if vm.actual == ActualState::Paused { "a pause" } else { STARTING }.to_owned());
+        uses.push(if vm.power.actual == ActualState::Paused { "a pause" } else { STARTING }.to_owned());
     }
     uses.extend(activity::load(shared, vm).map(str::to_owned));
     uses
@@ -84,8 +85,8 @@ fn uses(shared: &AgentShared, gate: &Gate, vm: &Vm, began: Instant, connected: V
 
 /// Describes what delays a sleep, although the idle time goes on.
 fn hindrance(state: &State, vm: &Vm) -> Option<String> {
-    if vm.sleep_obstacle(state).is_some() {
+    if sleep_obstacle(vm, state).is_some() {
         return Some("the obstacle in its warning".to_owned());
     }
-    (!vm.is_at_rest(state)).then(|| "an operation, a job, or the setup of its guest".to_owned())
+    (!is_at_rest(vm, state)).then(|| "an operation, a job, or the setup of its guest".to_owned())
 }

@@ -28,7 +28,7 @@ impl Agent {
         let (engine, node) = (&shared.engine, shared.options.node);
         let connections = HostConnections::default();
         let runs = |state: &State| {
-            let key = |vm: &Arc<Vm>| Some((vm.id, vm.generation, vm.spec.serving.sleeps_after_ms()?));
+            let key = |vm: &Arc<Vm>| Some((vm.id, vm.power.generation, vm.spec.serving.sleeps_after_ms()?));
             state.vms.on_node(node).filter_map(key).collect()
         };
         let watch_run = |(vm, _generation, idle_ms)| idle::watch(shared, &connections, vm, idle_ms);
@@ -36,7 +36,7 @@ impl Agent {
             state.vms.on_node(node).map(|vm| vm.id).filter(|vm| state.jobs.count_for_vm(*vm) > 0).collect()
         };
         let with_ports = |state: &State| {
-            Vec::from_iter(state.vms.on_node(node).any(|vm| may_sleep(vm) && vm.publishes_tcp()).then_some(()))
+            Vec::from_iter(state.vms.on_node(node).any(|vm| may_sleep(vm) && vm.spec.publishes_tcp()).then_some(()))
         };
         let depended_on = |state: &State| named_in_after(state, node);
         let hold_for_job = |vm| hold_awake(shared, vm, ClientKind::Job);
@@ -52,7 +52,7 @@ impl Agent {
 }
 
 fn may_sleep(vm: &Vm) -> bool {
-    vm.spec.serving.sleeps_after_ms().is_some() || vm.has_suspended_memory()
+    vm.spec.serving.sleeps_after_ms().is_some() || vm.power.has_suspended_memory()
 }
 
 /// The VMs of this node that an active VM needs, each with the first that does. Traffic between guests would not wake
@@ -62,9 +62,9 @@ fn named_in_after(state: &State, node: NodeId) -> Vec<(VmId, VmId)> {
         return Vec::new();
     }
     let mut needed = BTreeMap::new();
-    for dependant in state.vms.iter().filter(|vm| vm.is_active()) {
+    for dependant in state.vms.iter().filter(|vm| vm.power.is_active()) {
         for name in &dependant.spec.service.after {
-            if let Some(vm) = state.predecessor(&dependant.owner, name).filter(|vm| vm.node == Some(node)) {
+            if let Some(vm) = state.predecessor(&dependant.owner, name).filter(|vm| vm.power.node == Some(node)) {
                 needed.entry(vm.id).or_insert(dependant.id);
             }
         }

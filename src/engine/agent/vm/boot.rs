@@ -8,6 +8,7 @@ use blixard_engine_hypervisor::{
     Boot, CpuSpec, DeviceKind, FirmwareBoot, Hypervisor, HypervisorError, KernelBoot, LaunchSpec, VarStore,
 };
 use blixard_engine_state::vm::device::BootOrder;
+use blixard_engine_state::vm::needs_supervisor;
 use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::{Companion, VolumeError};
 
@@ -15,8 +16,8 @@ use blixard_engine_volumes::{Companion, VolumeError};
 const DISK_START_BYTES: usize = 1 << 20;
 
 pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
-    let Some(image) = vm.boot.as_ref().filter(|_| vm.has_firmware()) else {
-        let image = if vm.is_container() {
+    let Some(image) = vm.boot.image.as_ref().filter(|_| vm.boot.has_firmware()) else {
+        let image = if vm.boot.is_container() {
             container_kernel(shared, vm).await?
         } else {
             shared.images.read(&vm.spec.image).await?
@@ -61,9 +62,9 @@ async fn starts_with_zeros(volumes: &Volumes, vm: &Vm) -> Result<bool, VolumeErr
 }
 
 async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage, HypervisorError> {
-    let needs = if vm.first_image.is_some() {
+    let needs = if vm.boot.first_image.is_some() {
         ContainerNeeds::ImageChange
-    } else if vm.needs_supervisor() {
+    } else if needs_supervisor(vm) {
         ContainerNeeds::Settings
     } else {
         ContainerNeeds::Image

@@ -9,6 +9,7 @@ use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Address, HypervisorError, Nic};
 use blixard_engine_state::hostdev::Selector;
 use blixard_engine_state::vm::device::{self, DeviceKind, NicModel, Plug, PlugPhase, Plugged, VmNic};
+use blixard_engine_state::vm::needs_image;
 use blixard_engine_state::{DiskKey, NodeId, State, Vm, VolumeId};
 use blixard_ipam::{Attachment, Pool};
 use std::path::PathBuf;
@@ -70,7 +71,7 @@ pub(super) fn plan(
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
-    let present = vm.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present);
+    let present = vm.devices.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present);
     plans.extend(present.filter_map(|plug| plan_plug(state, vm, options.node, plug, &link_settings)));
     Ok(plans)
 }
@@ -87,7 +88,7 @@ pub(super) fn plan_plug(
         Plugged::Nic(nic) => tap(state, vm, plug.slot, nic, link_settings)?,
         Plugged::Hostdev { name } => Backend::Hostdev(name.clone()),
     };
-    let host_pci = vm.plugs.iter().filter(|other| is_host_pci(state, node, other));
+    let host_pci = vm.devices.plugs.iter().filter(|other| is_host_pci(state, node, other));
     let address = match host_pci.zip(HOST_PCI_SLOTS).find(|(other, _)| other.slot == plug.slot) {
         Some((_, slot)) => Address::Pci(slot),
         None => Address::Bridge(plug.slot),
@@ -154,7 +155,7 @@ pub(super) fn iso(
         .and_then(|image| image.disk.as_ref())
     {
         Some(image) => Ok(Some(blobs::path(&options.data_dir, &image.sha256))),
-        None if vm.needs_image(name) => {
+        None if needs_image(vm, name) => {
             Err(HypervisorError::Permanent(format!("the CD-ROM image '{name}' was not found: set cdrom= again")))
         }
         None => {

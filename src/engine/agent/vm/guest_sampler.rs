@@ -23,7 +23,7 @@ pub(crate) async fn run(shared: &AgentShared) -> ! {
         let guests = futures::stream::iter(shared.instances.with_process());
         let sampling = guests.for_each_concurrent(GUESTS_AT_ONCE, |(id, instance)| async move {
             let vm = shared.engine.state().vms.get(id).cloned();
-            if let Some(vm) = vm.filter(|vm| vm.actual == ActualState::Running && vm.is_ready()) {
+            if let Some(vm) = vm.filter(|vm| vm.power.actual == ActualState::Running && vm.is_ready()) {
                 sample(shared, &vm, &*instance).await;
             }
         });
@@ -32,14 +32,14 @@ pub(crate) async fn run(shared: &AgentShared) -> ! {
 }
 
 pub(super) async fn sample(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) {
-    if vm.run.has_qemu_ga {
+    if vm.power.run.has_qemu_ga {
         return sample_qemu_ga(shared, vm, instance).await;
     }
     let asked = Instant::now();
     let measuring = async { instance.guest().await.ok()?.usage().await.ok() };
     // An older agent has no such file.
     let Ok(Some(usage)) = timeout(ANSWER_TIMEOUT, measuring).await else { return };
-    if vm.is_container() {
+    if vm.boot.is_container() {
         // Other guests have their own time service.
         guest_clock::correct(&shared.engine, vm.id, instance, usage.clock_ms, asked.elapsed()).await;
     }
@@ -50,10 +50,10 @@ async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) 
     let Ok(agent) = timeout(ANSWER_TIMEOUT, instance.qemu_ga()).await else { return };
     let macs = Vec::from_iter(vm.nics().map(|(_, nic)| nic.mac.to_string()));
     if let Ok(Ok(addresses)) = timeout(ANSWER_TIMEOUT, agent.addresses(&macs)).await
-        && let Some(kept) = vm.guest_addresses_after(&addresses)
+        && let Some(kept) = vm.power.guest_addresses_after(&addresses)
     {
         let report = VmReport::GuestAddresses(kept.to_vec());
-        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;
+        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation, report }).await;
     }
     if let Ok(Ok(file_systems)) = timeout(ANSWER_TIMEOUT, agent.file_systems()).await {
         report_file_systems(shared, vm, &file_systems).await;
@@ -62,9 +62,9 @@ async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) 
 
 async fn report_file_systems(shared: &AgentShared, vm: &Vm, file_systems: &[FileSystemUsage]) {
     let measured = Vec::from_iter(file_systems.iter().map(file_system));
-    if shared.engine.state().rules().reports_guest_details() && vm.file_systems_after(&measured).is_some() {
+    if shared.engine.state().rules().reports_guest_details() && vm.power.file_systems_after(&measured).is_some() {
         let report = VmReport::FileSystems(measured);
-        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.generation, report }).await;
+        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation, report }).await;
     }
 }
 

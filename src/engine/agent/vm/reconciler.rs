@@ -8,7 +8,7 @@ use crate::record::is_corrupt;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine::condition::Condition;
 use blixard_engine_state::{
-    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
+    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, Power, State, Vm, VmId, VmReport,
 };
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
@@ -48,13 +48,13 @@ pub(crate) struct VmGoal {
 
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
-        let is_ending = matches!(vm.actual, ActualState::Stopping | ActualState::Deleting);
-        let Vm { desired, generation, node, .. } = *vm;
+        let is_ending = matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting);
+        let Power { desired, generation, node, .. } = vm.power;
         let migration = vm.operations.migration().map(|migration| migration.id);
         VmGoal {
             desired,
             generation,
-            stop_grace_ms: vm.run.stop_grace_ms,
+            stop_grace_ms: vm.power.run.stop_grace_ms,
             is_ending,
             node,
             disk: vm.operations.disk_move(),
@@ -66,10 +66,10 @@ impl VmGoal {
 
 /// Does an actor have anything to do or watch?
 fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
-    let is_retried = vm.actual == ActualState::Failed && vm.retries.due_ms.is_some();
+    let is_retried = vm.power.actual == ActualState::Failed && vm.power.retries.due_ms.is_some();
     let has_disk_work = vm.operations.disk_move().is_some() || vm.operations.disk_job().is_some();
-    let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || has_disk_work;
-    needs && vm.node == Some(shared.options.node) || vm.migration_target() == Some(shared.options.node)
+    let needs = vm.power.is_active() || vm.power.actual == ActualState::Deleting || is_retried || has_disk_work;
+    needs && vm.power.node == Some(shared.options.node) || vm.operations.migration_target() == Some(shared.options.node)
 }
 
 /// Starts two tasks: one watches the state, and one retries the release of leftovers.
@@ -119,9 +119,16 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                     wake(shared, vm)?;
                     shared.disk_writes.take_over(before.map(AsRef::as_ref), vm).map_err(|error| error.to_string())?;
                     let this_node = Some(shared.options.node);
-                    let nodes = |vm: &Vm| [vm.node, vm.disk_node(), vm.migration_target(), vm.recovery_target_of(None)];
+                    let nodes = |vm: &Vm| {
+                        [
+                            vm.power.node,
+                            vm.disk_node(),
+                            vm.operations.migration_target(),
+                            vm.operations.recovery_target_of(None),
+                        ]
+                    };
                     let has_moved = |before: &Arc<Vm>| nodes(before).contains(&this_node) && nodes(before) != nodes(vm);
-                    if vm.node != this_node && before.is_some_and(has_moved) {
+                    if vm.power.node != this_node && before.is_some_and(has_moved) {
                         on_vm_left(shared, vm.id)?;
                     }
                 }
@@ -157,7 +164,7 @@ fn handed_over(before: &State, now: &State, node: NodeId) -> Vec<VmId> {
     for volume in before.volumes.all_kept().filter(|volume| volume.node == Some(node)) {
         if let Some(former) = volume.former_disk()
             && now.volume_awaiting(node, former.key()).is_none()
-            && now.vms.get(former.vm).is_none_or(|vm| vm.node != Some(node))
+            && now.vms.get(former.vm).is_none_or(|vm| vm.power.node != Some(node))
         {
             vms.push(former.vm);
         }
@@ -252,8 +259,9 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
                 let state = shared.engine.state();
                 // A change during a cleanup may have made a disk obsolete that the cleanup has kept.
                 let has_changed = changed.notified().now_or_never().is_some();
-                let has_work =
-                    |vm: &Arc<Vm>| needs_actor(&shared, vm) || has_changed && vm.node != Some(shared.options.node);
+                let has_work = |vm: &Arc<Vm>| {
+                    needs_actor(&shared, vm) || has_changed && vm.power.node != Some(shared.options.node)
+                };
                 if stop.is_cancelled() || !state.vms.get(id).map_or(has_changed, has_work) {
                     actors.remove(&id);
                     return Ok(());
@@ -294,7 +302,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     if matches!(actors(shared).get(&id), Some(ActorSlot::Running(_))) {
         return;
     }
-    let generation = vm.generation;
+    let generation = vm.power.generation;
     drop(state);
     let report = VmReport::Trouble { message: Condition::ActorGivenUp { reason: failure }.to_string() };
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
@@ -307,7 +315,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     let state = shared.engine.state();
     let vms_dir = shared.records.root().to_owned();
     let failed = |e| AgentError::Io(vms_dir.clone(), e);
-    let is_local = |id: u64| state.vms.get(VmId(id)).is_some_and(|vm| vm.node == Some(shared.options.node));
+    let is_local = |id: u64| state.vms.get(VmId(id)).is_some_and(|vm| vm.power.node == Some(shared.options.node));
     let mut known = Vec::new();
     let mut recorded = BTreeSet::new();
     for vm in shared.records.vms().map_err(failed)? {

@@ -92,7 +92,7 @@ async fn prepare(
 }
 
 async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, MemoryStream)> {
-    let owner = vm.fork_source().map_or(vm.id, |(source, _)| source);
+    let owner = vm.power.fork_source().map_or(vm.id, |(source, _)| source);
     let volume = volumes.reach(&volumes.disk(DiskKey::Root(owner))?).await?;
     memory::open(volumes.driver(&volume), &volume, from.snapshot, &from.memory).await
 }
@@ -100,7 +100,7 @@ async fn open(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<(Hardware, Me
 async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(Hardware, Template)>> {
     // Forks of the daemon's previous run still map a template, and the scheduler has counted only one.
     let maps_one = |other: &Arc<Vm>| {
-        other.template() == vm.template()
+        other.power.template() == vm.power.template()
             && matches!(shared.records.read(other.id.0), Ok(Some(record)) if record.machine.template.is_some())
     };
     if shared.engine.state().vms.on_node(shared.options.node).any(maps_one) {
@@ -119,7 +119,7 @@ async fn split(shared: &AgentShared, vm: &Vm, from: &Resume) -> Result<Option<(H
 /// written them, or the log may have been restored from a backup. A revert or a fork has just written them.
 async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
     let changed = |disk: &str| Err(VolumeError::Missing(format!("{disk} has changed since")));
-    if vm.fork_source().is_none()
+    if vm.power.fork_source().is_none()
         && let Some(volume) = volumes.engine.state().volumes.outside_snapshot(vm, from.snapshot).next()
     {
         return changed(&format!("volume '{}'", volume.name));
@@ -127,7 +127,7 @@ async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
     if from.cause != ResumeCause::Suspend {
         return Ok(());
     }
-    for plug in vm.plugs.iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
+    for plug in vm.devices.plugs.iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
         let place = volumes.readable(DiskKey::of(vm.id, plug.and_then(|plug| plug.volume()))).await?;
         let changes =
             volumes.driver(&place).changes(&place, from.snapshot, None).await.map_err(VolumeError::unfinished)?;

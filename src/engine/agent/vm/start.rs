@@ -12,6 +12,7 @@ use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{
     Boot, Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, VmProcessId,
 };
+use blixard_engine_state::vm::{generation_id, has_foreign_guest_devices};
 use blixard_engine_state::{DiskKey, State, Vm};
 use blixard_engine_volumes::Companion;
 use blixard_ipam::Pool;
@@ -180,13 +181,13 @@ pub(super) fn plan(
 ) -> Result<StartPlan, HypervisorError> {
     let link_settings = |pool: &Pool| network::link_settings(&shared.network, state, pool);
     let devices = devices::plan(state, vm, &shared.options, link_settings)?;
-    let fence = vm.run.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
+    let fence = vm.power.run.fenced.then(|| shared.lease.fence(lease_epoch)).transpose();
     let machine = LaunchSpec {
         vm: vm.id.0,
-        generation: vm.generation,
+        generation: vm.power.generation,
         uuid: vm.uuid(state),
-        generation_id: vm.generation_id(state),
-        has_qemu_ga_port: vm.has_foreign_guest_devices(),
+        generation_id: generation_id(vm, state),
+        has_qemu_ga_port: has_foreign_guest_devices(vm),
         is_windows: vm.effective_spec().is_windows(),
         cpus: vm.effective_spec().cpus,
         memory_bytes: vm.effective_spec().memory_bytes,
@@ -196,9 +197,9 @@ pub(super) fn plan(
         is_incoming: false,
         is_resumed: false,
         template: None,
-        migration_epoch: vm.run.migration_epoch,
+        migration_epoch: vm.power.run.migration_epoch,
         devices: Devices { layout: vm.devices().layout, list: Vec::new() },
-        run_dir: shared.records.run_dir(vm.id.0, vm.generation),
+        run_dir: shared.records.run_dir(vm.id.0, vm.power.generation),
         run_as: shared.host.guest_ids(vm.id.0),
         cgroups: Vec::new(),
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,

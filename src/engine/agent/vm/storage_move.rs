@@ -10,6 +10,7 @@ use blixard_engine::until;
 use blixard_engine_hypervisor::{
     BlockControl, BlockSource, Boot, Device, DeviceKind, Devices, Instance, LaunchSpec, VcpuState,
 };
+use blixard_engine_state::operation::is_paused_for_move;
 use blixard_engine_state::{
     Disk, DiskKey, MovePhase, MoveReport, ObjectKind, OperationKind, State, StorageMove, Vm, VmId, VmReport,
 };
@@ -106,13 +107,14 @@ impl Mover<'_> {
 
     /// If an earlier daemon has paused the guest, the VM's actor resumes it after this report.
     async fn end_pause(&self, instance: Option<&dyn Instance>) -> Result<()> {
-        let was_paused = self.shared.volumes.vm(self.vm.id)?.is_paused_for_move();
+        let current = self.shared.volumes.vm(self.vm.id)?;
+        let was_paused = is_paused_for_move(&current);
         if was_paused {
             self.report(MoveReport::Paused(false)).await?;
         }
         // Older rules do not record the pause.
         if (was_paused || self.moving.phase == MovePhase::Switched)
-            && self.vm.run.has_any_agent()
+            && self.vm.power.run.has_any_agent()
             && let Some(instance) = instance
             && instance.vcpu_state().await == Ok(VcpuState::Running)
         {
@@ -126,7 +128,7 @@ impl Mover<'_> {
         self.shared.engine.sync().await?;
         let vm = self.shared.volumes.vm(self.vm.id)?;
         let is_same = |now: &StorageMove| now.copy == self.moving.copy && now.phase == self.moving.phase;
-        if vm.operations.storage_move().is_some_and(is_same) && vm.node == Some(self.shared.options.node) {
+        if vm.operations.storage_move().is_some_and(is_same) && vm.power.node == Some(self.shared.options.node) {
             return Ok(());
         }
         Err(Refusal::stale("the move has gone on").into())

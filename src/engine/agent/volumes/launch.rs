@@ -14,7 +14,7 @@ use futures::FutureExt;
 
 /// The first use of an image in a pool can take longer than a whole start may.
 pub(crate) async fn prepare_image(volumes: &Volumes, vm: &Vm) -> Result<(), HypervisorError> {
-    if vm.boot.is_none() || vm.volume.contents == Contents::Present {
+    if vm.boot.image.is_none() || vm.volume.contents == Contents::Present {
         return Ok(());
     }
     let volume = volumes.reach(&vm.disk()).boxed().await.map_err(start_error)?;

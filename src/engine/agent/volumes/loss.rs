@@ -3,6 +3,7 @@
 use super::Volumes;
 use super::ownership::Holding;
 use blixard_engine::until;
+use blixard_engine_state::vm::is_disk_unused;
 use blixard_engine_state::{Contents, Disk, DiskKey, VmReport, VolumeReport};
 use blixard_engine_volumes::Result;
 use blixard_text::Refusal;
@@ -79,7 +80,7 @@ impl Volumes {
 
     async fn report_loss(&self, key: DiskKey, reason: String) -> Result<()> {
         if let Some(id) = self.disk(key)?.vm
-            && !self.vm(id)?.is_disk_unused()
+            && !is_disk_unused(self.vm(id)?.as_ref())
         {
             // Its guest still has the data, which is newer than any backup.
             return Ok(());

@@ -137,7 +137,8 @@ impl Volumes {
     }
 
     pub(crate) async fn report(&self, vm: &Vm, what: VmReport) -> Result<()> {
-        Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.generation, report: what }]).await?)
+        Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.power.generation, report: what }])
+            .await?)
     }
 
     pub(crate) async fn report_volume(&self, volume: VolumeId, what: VolumeReport) -> Result<()> {

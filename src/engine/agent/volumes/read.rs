@@ -2,6 +2,7 @@
 
 use super::Volumes;
 use blixard_engine::ChunkReader;
+use blixard_engine_state::operation::disk_job_text;
 use blixard_engine_state::{Disk, DiskJob, DiskKey, SnapshotId, Vm, VmId, VolumeReport};
 use blixard_engine_volumes::{Access, Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
 use blixard_text::Refusal;
@@ -95,7 +96,7 @@ impl Volumes {
             DiskKey::Root(id) => {
                 let vm = self.vm(id)?;
                 vm.check_not_failed_clone()?;
-                if let Some(job) = vm.disk_job_text().filter(|_| at.is_none()) {
+                if let Some(job) = disk_job_text(&vm).filter(|_| at.is_none()) {
                     return Err(
                         Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")).into()
                     );

@@ -85,12 +85,13 @@ async fn copy(store: &ImageStore, image: &Image, node: NodeId, mut writer: BlobW
 async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
     let message = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() }.to_string();
     let state = store.engine.state();
-    let waiting = state.vms.on_node(store.node).filter(|vm| vm.actual == ActualState::Starting && vm.uses_image(image));
+    let waiting =
+        state.vms.on_node(store.node).filter(|vm| vm.power.actual == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
-        .filter(|vm| vm.error.as_deref() != Some(&message))
+        .filter(|vm| vm.power.error.as_deref() != Some(&message))
         .map(|vm| {
             let report = VmReport::Trouble { message: message.clone() };
-            Command::VmReport { vm: vm.id, generation: vm.generation, report }
+            Command::VmReport { vm: vm.id, generation: vm.power.generation, report }
         })
         .collect();
     drop(state);

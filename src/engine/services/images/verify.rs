@@ -3,6 +3,7 @@
 use super::checksum::hash_file;
 use blixard_engine::storage::blobs;
 use blixard_engine::{Engine, report};
+use blixard_engine_state::vm::wanted_images;
 use blixard_engine_state::{Command, NodeId, Vm};
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -40,7 +41,7 @@ impl ImageVerifier {
     /// Like [`ImageVerifier::verify`], for all imported images of a VM that this node has.
     pub async fn verify_all(&self, vm: &Vm, node: NodeId) -> Result<bool, Refusal> {
         let mut are_intact = true;
-        for name in vm.wanted_images() {
+        for name in wanted_images(vm) {
             let disk = self
                 .engine
                 .state()

@@ -16,10 +16,10 @@ impl Nodes {
     }
 
     fn run_outcome(&self, old: &Vm, new: Option<&Vm>) -> RunOutcome {
-        if old.node.and_then(|id| self.get(id)).is_none_or(|node| node.lease.expired) {
+        if old.power.node.and_then(|id| self.get(id)).is_none_or(|node| node.lease.expired) {
             return RunOutcome::Lost;
         }
-        match new.map(|vm| (vm.actual, &vm.error)) {
+        match new.map(|vm| (vm.power.actual, &vm.power.error)) {
             Some((ActualState::Failed, error)) => RunOutcome::Failed(error.clone().unwrap_or_default()),
             Some((ActualState::Starting | ActualState::Waiting, _)) => RunOutcome::Restarted,
             _ => RunOutcome::Stopped,
@@ -52,8 +52,8 @@ impl State {
 
     /// The row of the VM's current run, if it has one. With an outcome, the run ends now.
     fn run_record(&self, vm: &Arc<Vm>, outcome: Option<RunOutcome>) -> Option<ArchiveRecord> {
-        let (started, end) = (vm.run.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
-        let node = vm.node.and_then(|id| self.nodes.name_of(id));
+        let (started, end) = (vm.power.run.started?, outcome.map(|outcome| VmRunEnd { at: self.now(), outcome }));
+        let node = vm.power.node.and_then(|id| self.nodes.name_of(id));
         Some(ArchiveRecord::VmRun(VmRunRow { vm: vm.clone(), node, started, end }))
     }
 }
@@ -68,10 +68,11 @@ pub(crate) fn archive_job_change(tx: &mut Transaction<'_>, old: Option<&Job>, ne
 /// Emits the row of a run that has started, ended, migrated, or changed its name or owner. `new` is None for a VM
 /// that was removed.
 pub(crate) fn archive_vm_change(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>, new: Option<&Arc<Vm>>) {
-    let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.generation, vm.run.started?)));
+    let run = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.power.generation, vm.power.run.started?)));
     let is_same_run = run(old) == run(new);
     if !tx.cx.keeps_history
-        || is_same_run && old.map(|vm| (&vm.name, &vm.owner, vm.node)) == new.map(|vm| (&vm.name, &vm.owner, vm.node))
+        || is_same_run
+            && old.map(|vm| (&vm.name, &vm.owner, vm.power.node)) == new.map(|vm| (&vm.name, &vm.owner, vm.power.node))
     {
         return;
     }

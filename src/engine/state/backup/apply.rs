@@ -5,7 +5,7 @@ use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::schedule::cron;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
-use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmId, VmTransition};
+use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmDraft, VmId, VmTransition};
 use blixard_text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -255,14 +255,14 @@ fn end(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, error: Option<&str
     emit(tx, plan, event.with(error.unwrap_or_default()));
 }
 
-fn record(tx: &Transaction<'_>, vm: &mut Vm, plan: &Plan, run: u64, error: Option<&str>) {
-    let earlier = vm.backups.extract_if(.., |record| record.plan == plan.id).next();
+fn record(tx: &Transaction<'_>, vm: &mut VmDraft, plan: &Plan, run: u64, error: Option<&str>) {
+    let earlier = vm.recovery.backups.extract_if(.., |record| record.plan == plan.id).next();
     let (mut last_success_ms, mut point) = earlier.map_or((None, None), |old| (old.last_success_ms, old.point));
     if error.is_none() {
         last_success_ms = Some(tx.cx.now.millis());
         point = (tx.rules().has_recoveries()).then(|| RecoveryPoint::of(tx.state, plan, vm).into());
     }
-    vm.backups.push(BackupRecord {
+    vm.recovery.backups.push(BackupRecord {
         plan: plan.id,
         run,
         last_success_ms,
@@ -274,7 +274,8 @@ fn record(tx: &Transaction<'_>, vm: &mut Vm, plan: &Plan, run: u64, error: Optio
 /// Gives an error to the VMs that a run has not reached. The plan's one event stands for all of them.
 fn mark_unsaved(tx: &mut Transaction<'_>, plan: &Plan, run: u64, reason: &str) {
     let is_unsaved = |vm: &Vm| {
-        plan.selects(tx.state, vm) && vm.backups.iter().all(|record| (record.plan, record.run) != (plan.id, run))
+        plan.selects(tx.state, vm)
+            && vm.recovery.backups.iter().all(|record| (record.plan, record.run) != (plan.id, run))
     };
     for id in tx.state.vms.ids_where(is_unsaved) {
         tx.update_vm(id, |tx, vm| {
@@ -287,12 +288,12 @@ fn mark_unsaved(tx: &mut Transaction<'_>, plan: &Plan, run: u64, reason: &str) {
 /// Removes a plan's records and snapshots from the VMs that have left it.
 fn forget_vms(tx: &mut Transaction<'_>, plan: PlanId, has_left: impl Fn(&Transaction<'_>, &Vm) -> bool) {
     let is_known = |vm: &Vm| {
-        vm.backups.iter().any(|record| record.plan == plan)
+        vm.recovery.backups.iter().any(|record| record.plan == plan)
             || vm.volume.snapshots.iter().any(|one| one.base_of == Some(plan))
     };
     for id in tx.state.vms.ids_where(|vm| is_known(vm) && has_left(tx, vm)) {
         tx.update_vm(id, |_, vm| {
-            vm.backups.retain(|record| record.plan != plan);
+            vm.recovery.backups.retain(|record| record.plan != plan);
             vm.volume.release_bases(|base| base.base_of == Some(plan));
             VmTransition::Observed
         });

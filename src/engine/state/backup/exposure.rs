@@ -37,7 +37,7 @@ impl RecoveryPoint {
         RecoveryPoint {
             taken_ms: base.map_or(requested_ms, |base| base.created.millis()),
             snapshot: base.map(|base| base.id),
-            has_first_disk: !vm.is_diskless() && vm.actual != ActualState::Defined,
+            has_first_disk: !vm.spec.is_diskless() && vm.power.actual != ActualState::Defined,
             volumes,
             node: plan.spec.node.clone(),
             dir: plan.spec.dir.clone(),
@@ -69,7 +69,7 @@ impl State {
         }
         let mut newest: Option<&RecoveryPoint> = None;
         let mut has_unknown_backup = false;
-        for record in &vm.backups {
+        for record in &vm.recovery.backups {
             let Some(plan) = self.plans.get(record.plan).filter(|plan| self.is_apart_from(plan, &hosts)) else {
                 continue;
             };
@@ -165,7 +165,7 @@ fn has_local_first_disk(vm: &Vm) -> bool {
 
 /// The latest time at which the VM's data may have changed, if that was after the backup.
 fn last_write_ms(vm: &Vm, point: &RecoveryPoint, volumes: &[&NamedVolume]) -> Option<u64> {
-    if vm.is_active() {
+    if vm.power.is_active() {
         return Some(u64::MAX);
     }
     let mut last_ms = None;

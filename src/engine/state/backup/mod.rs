@@ -18,7 +18,7 @@ pub use spec::{PlanChanges, PlanSpec};
 use crate::attr_table::Heir;
 use crate::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
-use crate::{ActualState, NamedVolume, PlanId, State, Vm, VmSpec};
+use crate::{ActualState, NamedVolume, PlanId, RecoveryState, State, Vm, VmSpec};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -191,7 +191,7 @@ impl Plan {
     }
 
     pub fn selects(&self, state: &State, vm: &Vm) -> bool {
-        if vm.actual == ActualState::Deleting {
+        if vm.power.actual == ActualState::Deleting {
             return false;
         }
         let is_named = vm.name.as_ref().is_some_and(|name| lists(&self.spec.vms, name))
@@ -245,7 +245,7 @@ fn lists(list: &str, item: &str) -> bool {
     list.split(',').any(|listed| listed == item)
 }
 
-impl Vm {
+impl RecoveryState {
     /// When a plan last saved it.
     pub fn last_backup_ms(&self) -> Option<u64> {
         self.backups.iter().filter_map(|record| record.last_success_ms).max()

@@ -3,7 +3,7 @@
 use crate::operation::admit::check_not_read;
 use crate::transaction::Transaction;
 use crate::vm::device::DeviceVerb;
-use crate::{ActualState, CallId, DesiredState, OperationKind, State, Vm, VmId, VmVerb};
+use crate::{ActualState, CallId, DesiredState, OperationKind, State, Vm, VmId, VmOperations, VmVerb};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ impl Deferred {
 
     pub(super) fn is_due(&self, state: &State, vm: &Vm) -> bool {
         if self.is_deletion() {
-            let is_stopping = vm.is_active() && vm.desired == DesiredState::Stopped;
+            let is_stopping = vm.power.is_active() && vm.power.desired == DesiredState::Stopped;
             return !is_stopping
                 && !vm.operations.has(OperationKind::MoveStorage)
                 && check_not_read(state, vm, None).is_ok();
@@ -37,18 +37,20 @@ impl Deferred {
         if state.now().millis() >= self.requested_ms.saturating_add(WAKE_TIMEOUT_MS) {
             return true;
         }
-        if vm.is_falling_asleep() || vm.is_resuming() {
+        if vm.is_falling_asleep() || vm.power.is_resuming() {
             return false;
         }
         // The layers of the sleep are merged away next, which only a stop need not wait for.
-        matches!(self.verb, VmVerb::Stop { .. }) || vm.actual != ActualState::Running || !vm.is_cleaning_up()
+        matches!(self.verb, VmVerb::Stop { .. })
+            || vm.power.actual != ActualState::Running
+            || !vm.operations.is_cleaning_up()
     }
 }
 
-impl Vm {
+impl VmOperations {
     /// True while it removes a snapshot, or waits for its volumes.
     pub(super) fn is_cleaning_up(&self) -> bool {
-        self.operations.has(OperationKind::RemoveSnapshot) || self.operations.has(OperationKind::Devices)
+        self.has(OperationKind::RemoveSnapshot) || self.has(OperationKind::Devices)
     }
 }
 

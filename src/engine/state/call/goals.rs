@@ -7,6 +7,7 @@ use super::{Call, Goal, NewFork, Note, VmGoal};
 use crate::hostdev::HostdevVerb;
 use crate::recovery::{Outcome, RecoveryRequest};
 use crate::vm::device::{DeviceVerb, Plug};
+use crate::vm::pending::needs_restart_for;
 use crate::{
     ActualState, Command, DiskJob, NodeId, NodeVerb, OperationId, OperationKind, PlanVerb, Reply, Snapshot,
     SpecChanges, State, Vm, VmId, VmVerb, VolumeVerb,
@@ -53,7 +54,7 @@ fn add_recoveries(call: &mut Call, state: &State, node: NodeId, request: &Recove
     for vm in state.stranded_on(node).into_iter().filter(|vm| request.selects(vm)) {
         if vm.operations.has(OperationKind::Recover) {
             VmGoals { call, state, vm }.await_operation(OperationKind::Recover);
-        } else if let Some(Outcome::Failed(reason)) = vm.recovery.as_ref().map(|record| &record.outcome) {
+        } else if let Some(Outcome::Failed(reason)) = vm.recovery.record.as_ref().map(|record| &record.outcome) {
             let message = format!("{} cannot be recovered: {reason}", vm.display_name());
             // Only the first failure is the call's outcome.
             if call.failure.is_some() {
@@ -119,7 +120,7 @@ pub(super) fn vm_to_configure<'s>(state: &'s State, command: &Command) -> Option
         Command::Volume { volume, verb: VolumeVerb::Set(_), .. } => state.volumes.get(*volume)?.vm?,
         _ => return None,
     };
-    state.vms.get(id).map(AsRef::as_ref).filter(|vm| vm.is_active())
+    state.vms.get(id).map(AsRef::as_ref).filter(|vm| vm.power.is_active())
 }
 
 struct VmGoals<'a> {
@@ -132,14 +133,14 @@ struct VmGoals<'a> {
 impl VmGoals<'_> {
     fn add_verb(&mut self, verb: &VmVerb) {
         let vm = self.vm;
-        let generation = vm.generation;
+        let generation = vm.power.generation;
         match verb {
             VmVerb::Start | VmVerb::Restart | VmVerb::Resume => {
-                let has_yet_to_start = matches!(vm.actual, ActualState::Stopping | ActualState::Waiting);
+                let has_yet_to_start = matches!(vm.power.actual, ActualState::Stopping | ActualState::Waiting);
                 self.expect(VmGoal::Running { generation: generation + u64::from(has_yet_to_start) });
             }
             VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill => {
-                self.expect(VmGoal::Stopped { generation, earlier_error: vm.error.clone() });
+                self.expect(VmGoal::Stopped { generation, earlier_error: vm.power.error.clone() });
             }
             VmVerb::Pause => self.expect(VmGoal::Paused),
             VmVerb::Suspend => {
@@ -191,7 +192,7 @@ impl VmGoals<'_> {
         let vm = self.vm;
         self.call.note(Note::Created(format!("vms/{}", vm.id).into()));
         self.await_operation(OperationKind::Clone);
-        for volume in vm.plugs.iter().filter_map(Plug::volume) {
+        for volume in vm.devices.plugs.iter().filter_map(Plug::volume) {
             self.expect(VmGoal::VolumeReady(volume));
         }
         if matches!(verb, VmVerb::Fork { .. }) {
@@ -219,7 +220,8 @@ impl VmGoals<'_> {
         }
         if changes.owner.is_some() {
             let state = self.state;
-            vm.staying_hostdevs()
+            vm.devices
+                .staying_hostdevs()
                 .filter_map(|name| state.unlisted_owner(vm, name))
                 .for_each(|text| self.call.warn(text));
         }
@@ -232,7 +234,7 @@ impl VmGoals<'_> {
         if changes.ssh_keys.is_some() || changes.edits_list("ssh-key") {
             self.expect(VmGoal::SshKeys);
         }
-        if let Some(pending) = vm.needs_restart_for(self.state.rules()) {
+        if let Some(pending) = needs_restart_for(vm, self.state.rules()) {
             self.call.warn(format!("{} needs a restart for {pending}", vm.label()));
         }
     }
@@ -266,7 +268,7 @@ impl VmGoals<'_> {
     }
 
     fn await_plugs(&mut self, is_named: impl Fn(&Plug) -> bool) {
-        for plug in self.vm.plugs.iter().filter(|plug| plug.pending_change().is_some() && is_named(plug)) {
+        for plug in self.vm.devices.plugs.iter().filter(|plug| plug.pending_change().is_some() && is_named(plug)) {
             self.note_operation(OperationKind::Devices);
             self.expect(VmGoal::Plugged(plug.clone()));
         }

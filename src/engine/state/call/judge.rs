@@ -44,7 +44,7 @@ impl Judge<'_> {
 
     fn vm_goal(&self, id: VmId, goal: &VmGoal) -> Verdict {
         let found = self.state.vms.get(id);
-        let Some(vm) = found.filter(|vm| vm.actual != ActualState::Deleting) else {
+        let Some(vm) = found.filter(|vm| vm.power.actual != ActualState::Deleting) else {
             return match goal {
                 VmGoal::Gone => reached_if(found.is_none()),
                 VmGoal::Stopped { .. } | VmGoal::Quiet | VmGoal::Restarted | VmGoal::SnapshotReleased(_) => {
@@ -58,14 +58,14 @@ impl Judge<'_> {
             VmGoal::Paused => paused(vm),
             VmGoal::Stopped { generation, earlier_error } => Ok(stopped(vm, *generation, earlier_error.as_deref())),
             VmGoal::Suspended { .. } if vm.is_suspending() => Ok(Progress::Pending),
-            VmGoal::Suspended { .. } if !vm.has_suspended_memory() => overtaken(vm, "stopped without its memory"),
+            VmGoal::Suspended { .. } if !vm.power.has_suspended_memory() => overtaken(vm, "stopped without its memory"),
             VmGoal::Suspended { generation } => reached_if(has_ended(vm, *generation)),
             VmGoal::Gone if pending_deletion(self.state, id).is_some() => Ok(Progress::Pending),
             VmGoal::Gone if vm.expires_at_ms.is_some_and(|due| due <= self.state.now().millis()) => {
                 Ok(Progress::Pending)
             }
             VmGoal::Gone => overtaken(vm, "was not deleted; see its events"),
-            VmGoal::ForkReady => check_starting(vm).and_then(|()| reached_if(vm.is_ready() && !vm.is_resuming())),
+            VmGoal::ForkReady => check_starting(vm).and_then(|()| reached_if(vm.is_ready() && !vm.power.is_resuming())),
             VmGoal::Restarted => restarted(vm),
             VmGoal::Operation(operation) => self.operation(vm, *operation),
             VmGoal::SnapshotRemoved(snapshot) => snapshot_removed(vm, *snapshot),
@@ -78,19 +78,21 @@ impl Judge<'_> {
                 Some(VmReport::Device { change: DeviceChange::Settings { .. }, error: Some(_) }) => {
                     failed(vm, "has the change recorded, but not applied", vm.operations.last.device_error.as_deref())
                 }
-                _ => reached_if(vm.run.device_round.is_none()),
+                _ => reached_if(vm.power.run.device_round.is_none()),
             },
             VmGoal::Grown { bytes } => match self.report(vm) {
                 _ if vm.effective_spec().disk_bytes >= Some(*bytes) => Ok(Progress::Reached),
                 Some(VmReport::GrowFailed { bytes: tried }) if tried >= bytes => {
-                    failed(vm, "has the size recorded, but not applied", vm.error.as_deref())
+                    failed(vm, "has the size recorded, but not applied", vm.power.error.as_deref())
                 }
                 _ => Ok(Progress::Pending),
             },
             VmGoal::SshKeys => ssh_keys(vm),
-            VmGoal::VolumeReady(volume) if vm.plug_of(*volume).is_none() => overtaken(vm, "has lost the volume again"),
+            VmGoal::VolumeReady(volume) if vm.devices.plug_of(*volume).is_none() => {
+                overtaken(vm, "has lost the volume again")
+            }
             VmGoal::VolumeReady(volume) => self.volume_ready(*volume, Some(vm)),
-            VmGoal::Quiet => reached_if(!vm.is_cleaning_up()),
+            VmGoal::Quiet => reached_if(!vm.operations.is_cleaning_up()),
             VmGoal::Deferred => reached_if(queue(self.state, id).iter().all(|verb| verb.call != Some(self.call))),
         }
     }
@@ -110,7 +112,7 @@ impl Judge<'_> {
         if let Some(error) = &record.error {
             return Err(Refusal::fault(format!("{}: {} failed: {error}", vm.display_name(), record.description)));
         }
-        let restarts = record.kind == OperationKind::Revert && vm.is_active();
+        let restarts = record.kind == OperationKind::Revert && vm.power.is_active();
         Ok(Progress::Next(vm.id, if restarts { VmGoal::Restarted } else { VmGoal::Quiet }))
     }
 
@@ -120,7 +122,8 @@ impl Judge<'_> {
         {
             return failed(vm, "keeps its devices", vm.operations.last.device_error.as_deref());
         }
-        let current = vm.plugs.iter().find(|plug| plug.slot == requested.slot && plug.name() == requested.name());
+        let current =
+            vm.devices.plugs.iter().find(|plug| plug.slot == requested.slot && plug.name() == requested.name());
         match (requested.phase, current.map(|plug| plug.phase)) {
             (PlugPhase::Adding, Some(PlugPhase::Present)) | (PlugPhase::Removing { .. }, None) => Ok(Progress::Reached),
             (PlugPhase::Adding, Some(PlugPhase::Adding))
@@ -194,10 +197,10 @@ impl Judge<'_> {
 }
 
 fn running(vm: &Vm, generation: u64) -> Verdict {
-    if vm.actual == ActualState::Running && vm.generation >= generation && !vm.is_resuming() {
+    if vm.power.actual == ActualState::Running && vm.power.generation >= generation && !vm.power.is_resuming() {
         return Ok(Progress::Next(vm.id, VmGoal::Quiet));
     }
-    if (vm.desired, vm.actual) == (DesiredState::Paused, ActualState::Paused) {
+    if (vm.power.desired, vm.power.actual) == (DesiredState::Paused, ActualState::Paused) {
         return overtaken(vm, "was paused first");
     }
     check_starting(vm).map(|()| Progress::Pending)
@@ -205,30 +208,33 @@ fn running(vm: &Vm, generation: u64) -> Verdict {
 
 fn paused(vm: &Vm) -> Verdict {
     check_starting(vm)?;
-    if vm.desired != DesiredState::Paused {
+    if vm.power.desired != DesiredState::Paused {
         return overtaken(vm, "was resumed first");
     }
-    reached_if(vm.actual == ActualState::Paused)
+    reached_if(vm.power.actual == ActualState::Paused)
 }
 
 fn restarted(vm: &Vm) -> Verdict {
-    match (vm.desired, vm.actual) {
-        (_, ActualState::Failed) => failed(vm, "is reverted, but did not start again", vm.error.as_deref()),
+    match (vm.power.desired, vm.power.actual) {
+        (_, ActualState::Failed) => failed(vm, "is reverted, but did not start again", vm.power.error.as_deref()),
         (DesiredState::Stopped, _) | (DesiredState::Paused, ActualState::Paused) => Ok(Progress::Reached),
-        (DesiredState::Running, ActualState::Running) if !vm.is_resuming() => Ok(Progress::Next(vm.id, VmGoal::Quiet)),
+        (DesiredState::Running, ActualState::Running) if !vm.power.is_resuming() => {
+            Ok(Progress::Next(vm.id, VmGoal::Quiet))
+        }
         _ => Ok(Progress::Pending),
     }
 }
 
 /// Fails unless the VM runs, or is on its way there.
 fn check_starting(vm: &Vm) -> Result<(), Refusal> {
-    if vm.actual == ActualState::Failed {
-        let what = if vm.retries.due_ms.is_some() { "failed, and is retried until it is stopped" } else { "failed" };
-        failed(vm, what, vm.error.as_deref())?;
+    if vm.power.actual == ActualState::Failed {
+        let what =
+            if vm.power.retries.due_ms.is_some() { "failed, and is retried until it is stopped" } else { "failed" };
+        failed(vm, what, vm.power.error.as_deref())?;
     }
-    if vm.desired == DesiredState::Stopped {
+    if vm.power.desired == DesiredState::Stopped {
         if vm.volume.is_unfinished_clone && !vm.operations.has(OperationKind::Clone) {
-            failed(vm, "has no disk", vm.error.as_deref())?;
+            failed(vm, "has no disk", vm.power.error.as_deref())?;
         }
         overtaken(vm, "was stopped first")?;
     }
@@ -239,7 +245,7 @@ fn stopped(vm: &Vm, generation: u64, earlier_error: Option<&str>) -> Progress {
     if !has_ended(vm, generation) {
         return Progress::Pending;
     }
-    match vm.error.as_deref() {
+    match vm.power.error.as_deref() {
         Some(error) if Some(error) != earlier_error => {
             Progress::ReachedWithWarnings(vec![format!("{}: {error}", vm.display_name())])
         }
@@ -248,13 +254,13 @@ fn stopped(vm: &Vm, generation: u64, earlier_error: Option<&str>) -> Progress {
 }
 
 fn has_ended(vm: &Vm, generation: u64) -> bool {
-    !vm.is_active() || vm.generation > generation
+    !vm.power.is_active() || vm.power.generation > generation
 }
 
 fn snapshot_removed(vm: &Vm, id: SnapshotId) -> Verdict {
     match vm.volume.snapshot(id) {
         // The snapshot returns if the disk is found.
-        None if vm.volume.is_missing() => failed(vm, "has lost its disk", vm.error.as_deref()),
+        None if vm.volume.is_missing() => failed(vm, "has lost its disk", vm.power.error.as_deref()),
         None => Ok(Progress::Next(vm.id, VmGoal::Quiet)),
         Some(snapshot) if snapshot.phase == SnapshotPhase::Removing => Ok(Progress::Pending),
         Some(_) => failed(vm, "keeps the snapshot", vm.operations.last.disk_job_error.as_deref()),
@@ -262,15 +268,17 @@ fn snapshot_removed(vm: &Vm, id: SnapshotId) -> Verdict {
 }
 
 fn ssh_keys(vm: &Vm) -> Verdict {
-    let Some(changes) = &vm.ssh_key_changes else { return Ok(Progress::Reached) };
+    let Some(changes) = &vm.boot.ssh_key_changes else { return Ok(Progress::Reached) };
     match changes.outcome.as_deref() {
         Some("") => Ok(Progress::Reached),
         Some(error) => failed(vm, "did not get ssh-key=, which is retried", Some(error)),
-        None if vm.run.has_qemu_ga => Ok(Progress::ReachedWithWarnings(vec![format!(
+        None if vm.power.run.has_qemu_ga => Ok(Progress::ReachedWithWarnings(vec![format!(
             "{} has only qemu-guest-agent, so it does not get the keys; add them in the guest",
             vm.label()
         )])),
-        None if vm.actual == ActualState::Running && vm.has_firmware() && vm.is_ready() => Ok(Progress::Pending),
+        None if vm.power.actual == ActualState::Running && vm.boot.has_firmware() && vm.is_ready() => {
+            Ok(Progress::Pending)
+        }
         None => {
             Ok(Progress::ReachedWithWarnings(vec![format!("{} gets the keys when its guest is ready", vm.label())]))
         }

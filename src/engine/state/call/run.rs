@@ -77,7 +77,7 @@ impl Call {
     fn follow(&mut self, tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
         // The same settings may have failed before, so the node applies them again.
         if let Some(vm) = goals::vm_to_configure(tx.state, command)
-            && vm.run.device_round.is_none()
+            && vm.power.run.device_round.is_none()
         {
             let has_failed_before = vm.operations.last.device_error.is_some();
             let requested = tx.edit_vm(vm.id, |tx, vm| {
@@ -109,7 +109,7 @@ pub(crate) fn settle(tx: &mut Transaction<'_>, dispatch: Dispatch) -> bool {
             set_queue(tx.state, *id, Vec::new());
             continue;
         };
-        if vm.is_asleep() && !first.is_deletion() && !first.has_woken {
+        if vm.power.is_asleep() && !first.is_deletion() && !first.has_woken {
             set_queue(tx.state, *id, [&[Deferred { has_woken: true, ..first.clone() }], rest].concat());
             let _in_its_status = sleep::wake(tx, *id);
             has_changed = true;
@@ -131,7 +131,7 @@ fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispa
     let tx = &mut Transaction { state: outer.state, cx: outer.cx, by: &by, jobs_changed: outer.jobs_changed };
     let command = Command::Vm { vm: vm.id, verb: deferred.verb.clone(), conditions: Conditions::default() };
     tx.cx.actor = Some(deferred.user.as_str().into());
-    let outcome = if deferred.is_deletion() && vm.has_suspended_memory() {
+    let outcome = if deferred.is_deletion() && vm.power.has_suspended_memory() {
         Err(not_flushed(vm))
     } else {
         tx.rehearse(|tx| dispatch(tx, &command)).and_then(|_| dispatch(tx, &command))
@@ -146,7 +146,7 @@ fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispa
         Ok(reply) => call.follow(tx, &command, &reply),
         Err(refusal) => call.fail(refusal),
     }
-    if matches!(deferred.verb, VmVerb::Stop { .. }) && vm.has_suspended_memory() {
+    if matches!(deferred.verb, VmVerb::Stop { .. }) && vm.power.has_suspended_memory() {
         call.warn(format!("{} did not wake to shut down, and is suspended; see its status", vm.display_name()));
     }
     tx.state.calls.store(id, call);

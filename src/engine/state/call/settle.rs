@@ -57,7 +57,7 @@ fn roll_back(tx: &mut Transaction<'_>, call: &mut Call) {
             continue;
         }
         call.expect(Goal::Vm(vm.id, VmGoal::Gone));
-        if vm.actual != ActualState::Deleting {
+        if vm.power.actual != ActualState::Deleting {
             tx.update_vm(vm.id, |_, vm| {
                 let spec = VmSpec::clone(&vm.spec);
                 vm.spec = VmSpec { expires_ms: Some(1), expire_volumes: Some(true), protect: None, ..spec }.into();

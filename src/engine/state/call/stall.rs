@@ -27,7 +27,7 @@ impl State {
         if let Some(reason) = self.stall_of_node(Some(node.id)) {
             return Some(reason);
         }
-        let is_busy = self.vms.on_node(node.id).any(|vm| !vm.operations.is_empty() || vm.is_resuming());
+        let is_busy = self.vms.on_node(node.id).any(|vm| !vm.operations.is_empty() || vm.power.is_resuming());
         if node.moving.is_some() || is_busy {
             return None;
         }
@@ -56,7 +56,7 @@ impl State {
         if recovery.is_some_and(|id| *goal == VmGoal::Operation(id)) {
             return None;
         }
-        if let Some(reason) = self.stall_of_node(vm.node) {
+        if let Some(reason) = self.stall_of_node(vm.power.node) {
             return Some(reason);
         }
         let operation = match goal {

@@ -2,6 +2,8 @@
 
 use super::deferred::{pending_deletion, queue, set_queue};
 use crate::transaction::Transaction;
+use crate::vm::sleep::check_wake;
+use crate::volume::snapshot::memory::is_finishing_resume;
 use crate::{Reply, Vm, VmTransition, VmVerb};
 use blixard_text::{Code, Refusal};
 
@@ -13,7 +15,7 @@ pub(super) fn must_wait(
     attempt: impl Fn(&mut Transaction<'_>) -> Result<Reply, Refusal>,
 ) -> Result<bool, Refusal> {
     let has_queue = !queue(tx.state, vm.id).is_empty();
-    let is_awake = !has_queue && !vm.is_in_sleep() && !vm.is_resuming() && !vm.is_finishing_resume();
+    let is_awake = !has_queue && !vm.is_in_sleep() && !vm.power.is_resuming() && !is_finishing_resume(vm);
     if is_awake || !can_wait(vm, verb) || pending_deletion(tx.state, vm.id).is_some() {
         return Ok(false);
     }
@@ -23,22 +25,22 @@ pub(super) fn must_wait(
     });
     match alone {
         // A restart would now load the saved memory again, instead of booting.
-        Ok(_) => return Ok(has_queue || *verb == VmVerb::Restart && vm.resume.is_some()),
+        Ok(_) => return Ok(has_queue || *verb == VmVerb::Restart && vm.power.resume.is_some()),
         Err(refusal) if refusal.code != Code::Busy => return Err(refusal),
-        Err(_) if has_queue || !vm.is_asleep() => return Ok(true),
+        Err(_) if has_queue || !vm.power.is_asleep() => return Ok(true),
         Err(refusal) if !vm.operations.is_empty() => return Err(refusal),
         Err(_) => {}
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Device(_)) {
         tx.rehearse(|tx| {
             tx.update_vm(vm.id, |_, vm| {
-                vm.resume = None;
+                vm.power.resume = None;
                 VmTransition::Bookkeeping
             });
             attempt(tx)
         })?;
     }
-    vm.check_wake(tx.state).map(|()| true)
+    check_wake(vm, tx.state).map(|()| true)
 }
 
 fn can_wait(vm: &Vm, verb: &VmVerb) -> bool {
@@ -50,7 +52,7 @@ fn can_wait(vm: &Vm, verb: &VmVerb) -> bool {
         // A VM that sleeps cannot have a hostdev, so waking it for one would be in vain.
         VmVerb::Set { changes, .. } => changes.mac.is_none() && changes.hostdevs.as_ref().is_none_or(Vec::is_empty),
         // A VM that is fully asleep takes these as it is.
-        VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.is_asleep(),
+        VmVerb::Snapshot { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Migrate { .. } => !vm.power.is_asleep(),
         _ => false,
     }
 }

@@ -76,7 +76,7 @@ impl Guest {
     /// True for a job that has finished, and a VM that is deleted.
     fn has_ended(self, state: &State) -> bool {
         match self {
-            Guest::Vm(_) => self.vm(state).is_none_or(|vm| vm.desired == crate::DesiredState::Deleted),
+            Guest::Vm(_) => self.vm(state).is_none_or(|vm| vm.power.desired == crate::DesiredState::Deleted),
             Guest::Job(id) => !state.jobs.is_unfinished(id),
         }
     }

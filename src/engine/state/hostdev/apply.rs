@@ -186,7 +186,7 @@ fn check_not_needed(state: &State, new: &Hostdev, node: &Node) -> Result<(), Ref
     let is_replaced = new.devices.contains_key(&node.id);
     if let Some(vm) = state.hostdev_claimant(&new.name, node.id) {
         // The replacement may be what a failed VM's next retry needs.
-        if vm.is_active() || !is_replaced {
+        if vm.power.is_active() || !is_replaced {
             return Err(Refusal::busy(format!(
                 "hostdev '{}' is busy: {} holds it on node '{}'; stop that VM first",
                 new.name,
@@ -202,7 +202,7 @@ fn check_not_needed(state: &State, new: &Hostdev, node: &Node) -> Result<(), Ref
         if new.devices.is_empty() {
             return Err(busy(new, vm, "has it, and this is its last device"));
         }
-        if vm.has_local_disk() && [vm.node, vm.disk_node()].contains(&Some(node.id)) {
+        if vm.has_local_disk() && [vm.power.node, vm.disk_node()].contains(&Some(node.id)) {
             return Err(busy(new, vm, &format!("has it, and its disk is on node '{}'", node.name)));
         }
     }

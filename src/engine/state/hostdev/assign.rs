@@ -3,8 +3,9 @@
 use super::{Bus, VM_HOSTDEVS_MAX};
 use crate::scheduler::hostdevs::check_available;
 use crate::transaction::Transaction;
+use crate::vm::check_not_active;
 use crate::vm::device::Plugged;
-use crate::{State, Vm, VmSpec};
+use crate::{State, VmDraft, VmSpec};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 
@@ -39,8 +40,8 @@ fn sleeps_with_hostdev(spec: &VmSpec) -> bool {
 }
 
 /// Plugs and unplugs hostdevs so that the VM has these.
-pub(crate) fn set_hostdevs(state: &State, vm: &mut Vm, wanted: &[String]) -> Result<(), Refusal> {
-    let staying = Vec::from_iter(vm.staying_hostdevs().map(str::to_owned));
+pub(crate) fn set_hostdevs(state: &State, vm: &mut VmDraft, wanted: &[String]) -> Result<(), Refusal> {
+    let staying = Vec::from_iter(vm.devices.staying_hostdevs().map(str::to_owned));
     for name in staying.iter().filter(|name| !wanted.contains(name)) {
         remove(state, vm, name)?;
     }
@@ -50,18 +51,18 @@ pub(crate) fn set_hostdevs(state: &State, vm: &mut Vm, wanted: &[String]) -> Res
     Ok(())
 }
 
-fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<(), Refusal> {
+fn remove(state: &State, vm: &mut VmDraft, name: &str) -> Result<(), Refusal> {
     admit_change(state, vm, name)?;
-    match vm.plugs.iter().find(|plug| plug.hostdev() == Some(name)).map(|plug| plug.slot) {
-        Some(slot) if vm.is_active() => vm.unplug(slot, false)?,
-        _ => vm.plugs.retain(|plug| plug.hostdev() != Some(name)),
+    match vm.devices.plugs.iter().find(|plug| plug.hostdev() == Some(name)).map(|plug| plug.slot) {
+        Some(slot) if vm.power.is_active() => vm.unplug(slot, false)?,
+        _ => vm.devices.plugs.retain(|plug| plug.hostdev() != Some(name)),
     }
     Ok(())
 }
 
-fn add(state: &State, vm: &mut Vm, name: &str) -> Result<(), Refusal> {
+fn add(state: &State, vm: &mut VmDraft, name: &str) -> Result<(), Refusal> {
     let busy = |reason: &str| Err(Refusal::busy(format!("{} is busy: {reason}", vm.display_name())));
-    if vm.resume.is_some() || vm.is_saving_memory() {
+    if vm.power.resume.is_some() || vm.is_saving_memory() {
         return busy(&format!("its memory is saved without hostdev {name}; resume or kill it first"));
     }
     // A removal can fail, so the device counts until it has ended.
@@ -69,15 +70,15 @@ fn add(state: &State, vm: &mut Vm, name: &str) -> Result<(), Refusal> {
         return busy("a hostdev is still being removed; wait for that");
     }
     admit_change(state, vm, name)?;
-    if let Some(node) = vm.occupied_node() {
+    if let Some(node) = vm.power.occupied_node() {
         check_available(state, vm, name, node)?;
     }
     vm.plug(Plugged::Hostdev { name: name.into() })
 }
 
-fn admit_change(state: &State, vm: &mut Vm, name: &str) -> Result<(), Refusal> {
+fn admit_change(state: &State, vm: &mut VmDraft, name: &str) -> Result<(), Refusal> {
     if state.hostdevs.named(name).is_some_and(|hostdev| hostdev.bus() == Some(Bus::Pci)) {
-        vm.check_not_active(&format!("the PCI hostdev {name} can be added or removed"))?;
+        check_not_active(vm, &format!("the PCI hostdev {name} can be added or removed"))?;
     }
     vm.admit_plugging(state)
 }

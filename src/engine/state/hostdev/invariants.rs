@@ -1,5 +1,6 @@
 //! Invariants of hostdevs, and of the VMs that have them.
 
+use super::usage::hostdev_claims;
 use crate::support::check::check_all;
 use crate::{ActualState, State};
 use std::collections::BTreeSet;
@@ -23,20 +24,20 @@ pub(crate) fn check_hostdevs(state: &State) -> Result<(), String> {
     check_all(&[(has_nodes, "each inventory is of a node")], || "hostdevs".to_owned())?;
 
     let mut claimed = BTreeSet::new();
-    for vm in state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting) {
+    for vm in state.vms.iter().filter(|vm| vm.power.actual != ActualState::Deleting) {
         if vm.spec.hostdevs.is_empty() && vm.hostdevs().next().is_none() {
             continue;
         }
         let in_spec = BTreeSet::from_iter(vm.spec.hostdevs.iter().map(String::as_str));
-        let is_copied = vm.operations.migration().is_some() || vm.resume.is_some() || vm.is_saving_memory();
+        let is_copied = vm.operations.migration().is_some() || vm.power.resume.is_some() || vm.is_saving_memory();
         let invariants = [
-            (vm.hostdev_claims().all(|claim| claimed.insert(claim)), "no two VMs claim one device"),
+            (hostdev_claims(vm).all(|claim| claimed.insert(claim)), "no two VMs claim one device"),
             (
-                vm.hostdev_claims().all(|(name, node)| hostdevs.selector(name, node).is_some()),
+                hostdev_claims(vm).all(|(name, node)| hostdevs.selector(name, node).is_some()),
                 "its node has its devices",
             ),
             (vm.hostdevs().all(|name| hostdevs.named(name).is_some()), "its hostdevs exist"),
-            (BTreeSet::from_iter(vm.staying_hostdevs()) == in_spec, "its plugs match hostdev="),
+            (BTreeSet::from_iter(vm.devices.staying_hostdevs()) == in_spec, "its plugs match hostdev="),
             (!is_copied, "the memory of a VM with a hostdev is neither saved nor migrated"),
         ];
         check_all(&invariants, || format!("{vm:?}"))?;

@@ -11,7 +11,7 @@ pub(crate) mod invariants;
 pub(crate) mod problems;
 mod request;
 mod table;
-mod usage;
+pub(crate) mod usage;
 
 pub use device::{Bus, HOST_DEVICE_TEXT_MAX, HOST_DEVICES_MAX, HostDevice, PciFunction, Selector, UsbMatch};
 pub use request::{DeviceChoice, DeviceRequest, HostdevVerb};

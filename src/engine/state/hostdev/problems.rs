@@ -2,13 +2,15 @@
 
 use super::HostdevProblem;
 use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::{EventKind, Vm, VmTransition};
+use crate::{EventKind, Power, VmDraft, VmTransition};
 
-impl Vm {
+impl Power {
     pub fn hostdev_problems(&self) -> &[HostdevProblem] {
         &self.run.hostdev_problems
     }
+}
 
+impl VmDraft {
     /// Replaces them. A problem of a hostdev that the VM no longer has is dropped.
     pub(crate) fn hostdev_problems_reported(&mut self, reported: &[HostdevProblem]) -> VmTransition {
         let mut problems: Vec<HostdevProblem> = Vec::new();
@@ -19,11 +21,11 @@ impl Vm {
                 problems.push(HostdevProblem { name: name.clone(), reason });
             }
         }
-        if !self.is_active() || problems == self.run.hostdev_problems {
+        if !self.power.is_active() || problems == self.power.run.hostdev_problems {
             return VmTransition::Unchanged;
         }
         let clauses = Vec::from_iter(problems.iter().map(|one| format!("hostdev {}: {}", one.name, one.reason)));
-        self.run.hostdev_problems = problems;
+        self.power.run.hostdev_problems = problems;
         VmTransition::Changed(EventKind::trouble(&clauses.join("; ")))
     }
 }

@@ -129,7 +129,7 @@ fn importing_node(tx: &Transaction<'_>, source: &ImageSource) -> Result<NodeId, 
     let ImageSource::Snapshot { vm: id, name } = source else { return Ok(tx.cx.node) };
     let vm = tx.state.vms.existing(*id)?;
     tx.check_permission(AccessTarget::Vm(*id), Permission::Control, format_args!("vm {id}"))?;
-    if vm.is_container() {
+    if vm.boot.is_container() {
         return Err(Refusal::invalid("invalid from=: the VM of a container image cannot become an image; clone it"));
     }
     vm.snapshot_to_copy(tx.state, name).map(|(node, _)| node)

@@ -2,6 +2,7 @@
 
 use super::ImportStatus;
 use crate::transaction::context::Context;
+use crate::vm::boot::{needs_image, wanted_images};
 use crate::{
     CONTAINER_KERNEL, EventKind, Image, Images, Isolation, JobSpec, Node, NodeId, NodeScheduleState, State, Vm,
 };
@@ -94,9 +95,9 @@ impl State {
     /// An imported image that the node must fetch before it launches the VM.
     pub fn image_missing_on(&self, vm: &Vm, node: NodeId) -> Option<&Image> {
         let can_fetch = |image: &Image| image.nodes.iter().filter_map(|id| self.nodes.get(*id)).any(Node::is_live);
-        let wanted = vm.wanted_images().filter_map(|name| self.images.named(name));
+        let wanted = wanted_images(vm).filter_map(|name| self.images.named(name));
         let mut missing = wanted.filter(|image| image.disk.is_some() && !image.nodes.contains(&node));
-        missing.find(|image| vm.needs_image(&image.name) || can_fetch(image))
+        missing.find(|image| needs_image(vm, &image.name) || can_fetch(image))
     }
 
     pub fn is_fetching_image(&self, vm: &Vm, node: NodeId) -> bool {

@@ -3,6 +3,7 @@
 use super::owner::check_image_owner;
 use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::Transaction;
+use crate::vm::image_names::refers_to_image;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
 use crate::{EventKind, Image, Reply, Vm};
 use blixard_text::Refusal;
@@ -37,7 +38,7 @@ pub(crate) fn prune(tx: &mut Transaction<'_>, of: &str) -> Result<Reply, Refusal
     check_image_owner(tx, of)?;
     tx.state.images.existing(of)?;
     let mut unneeded = BTreeSet::from_iter(tx.state.images.replaced_versions(of).into_iter().map(|image| image.name));
-    unneeded.retain(|name| !tx.state.vms.iter().any(|vm| vm.refers_to_image(name)));
+    unneeded.retain(|name| !tx.state.vms.iter().any(|vm| refers_to_image(vm, name)));
     for volume in tx.state.volumes.iter() {
         if let Some(VolumeTask::Create(VolumeOrigin::Image(name))) = volume.task() {
             unneeded.remove(name);
@@ -48,7 +49,7 @@ pub(crate) fn prune(tx: &mut Transaction<'_>, of: &str) -> Result<Reply, Refusal
             unneeded.remove(name);
         }
     }
-    let is_failing = |vm: &Vm| vm.retries.failures > 0 || vm.health_restarts() > 0;
+    let is_failing = |vm: &Vm| vm.power.retries.failures > 0 || vm.power.health_restarts() > 0;
     let may_go_back = |vm: &Vm| vm.spec.image == of && vm.first_image() != of && is_failing(vm);
     if !unneeded.is_empty()
         && let Some(vm) = tx.state.vms.iter().find(|vm| may_go_back(vm))

@@ -7,6 +7,7 @@ use super::owner::check_image_owner;
 use super::{ContainerInfo, ImportRequest};
 use crate::backup::RESTORED_CONTAINER;
 use crate::transaction::Transaction;
+use crate::vm::image_names::refers_to_image;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
 use crate::{DiskFormat, DiskImage, EventKind, Image, Images, State, VmTransition};
 use blixard_text::Refusal;
@@ -118,7 +119,7 @@ pub(super) fn replace(tx: &mut Transaction<'_>, mut current: Image, mut imported
         ..current.clone()
     };
     tx.state.images.store(tx.cx, replaced, if earlier.is_some() { EventKind::Set } else { EventKind::Created });
-    for id in tx.state.vms.ids_where(|vm| vm.refers_to_image(&current.name)) {
+    for id in tx.state.vms.ids_where(|vm| refers_to_image(vm, &current.name)) {
         tx.update_vm(id, |_, vm| {
             vm.rename_image(&current.name, &name);
             VmTransition::Changed(EventKind::Set)

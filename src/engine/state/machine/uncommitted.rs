@@ -42,7 +42,7 @@ impl State {
     pub fn lacks_exit(&self, exit: &Command) -> bool {
         match exit {
             Command::VmReport { vm, generation, .. } => {
-                self.vms.get(*vm).is_some_and(|vm| vm.generation == *generation && vm.is_active())
+                self.vms.get(*vm).is_some_and(|vm| vm.power.generation == *generation && vm.power.is_active())
             }
             Command::JobReport { job, attempt, .. } => {
                 self.jobs.get(*job).is_some_and(|job| job.attempt == *attempt && job.is_active())
@@ -63,7 +63,7 @@ impl State {
                     let mut tx =
                         Transaction { state: &mut preview, cx: &mut cx, by: &Principal::Agent, jobs_changed: 0 };
                     tx.update_vm(vm.id, |_, shown| {
-                        *shown = vm.after_exit(report);
+                        **shown = vm.after_exit(report);
                         VmTransition::Bookkeeping
                     });
                     ObjectKind::Vm
@@ -92,15 +92,15 @@ impl Vm {
     /// The VM as `stopped` or `failed`. Unlike the real transition, this starts no next generation.
     fn after_exit(&self, report: &VmReport) -> Vm {
         let mut vm = Vm { changed_seq: UNCOMMITTED_SEQ, ..self.clone() };
-        vm.run.forget_process();
+        vm.power.run.forget_process();
         let has_powered_off = *report == VmReport::PoweredOff;
-        let was_stopping = self.actual == ActualState::Stopping;
-        vm.actual = if has_powered_off || was_stopping { ActualState::Stopped } else { ActualState::Failed };
+        let was_stopping = self.power.actual == ActualState::Stopping;
+        vm.power.actual = if has_powered_off || was_stopping { ActualState::Stopped } else { ActualState::Failed };
         if has_powered_off && !was_stopping && self.spec.restart != RestartPolicy::Always {
-            vm.desired = DesiredState::Stopped;
+            vm.power.desired = DesiredState::Stopped;
         }
         if let VmReport::Failed { message, .. } = report {
-            vm.error = Some(Arc::from(message.replace(['\n', '\r'], " ")));
+            vm.power.error = Some(Arc::from(message.replace(['\n', '\r'], " ")));
         }
         vm
     }

@@ -61,7 +61,7 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
     } else {
         return Ok(());
     };
-    match state.vms.in_pool(new).find(|vm| vm.is_active()) {
+    match state.vms.in_pool(new).find(|vm| vm.power.is_active()) {
         Some(vm) => Err(Refusal::busy(format!("the pool '{}' is busy: vm {} runs and {reason}", new.name(), vm.id))),
         None => Ok(()),
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::EgressRule;
-use crate::{Feature, JobSecret, JobSpec, State, Vm, VmSpec};
+use crate::{Feature, JobSecret, JobSpec, State, Vm, VmDraft, VmSpec};
 use blixard_text::Refusal;
 use blixard_text::host::HostPattern;
 
@@ -17,12 +17,13 @@ impl VmSpec {
     }
 }
 
-impl Vm {
+impl VmDraft {
     /// A guest has only the placeholder of a secret with hosts, so losing one needs no restart, and fits saved memory.
     pub(crate) fn forget_revoked_secrets(&mut self, state: &State) {
-        let saved = self.resume.as_mut().map(|resume| &mut Arc::make_mut(&mut resume.memory).spec);
-        for earlier in self.run.started_spec.iter_mut().chain(saved) {
-            drop_revoked_secrets(state, earlier, &self.spec);
+        let vm: &mut Vm = self;
+        let saved = vm.power.resume.as_mut().map(|resume| &mut Arc::make_mut(&mut resume.memory).spec);
+        for earlier in vm.power.run.started_spec.iter_mut().chain(saved) {
+            drop_revoked_secrets(state, earlier, &vm.spec);
         }
     }
 }

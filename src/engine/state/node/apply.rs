@@ -18,7 +18,7 @@ use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, los
 use crate::volume::search;
 use crate::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb,
-    OvercommitRatios, Permission, Reply, Vm, operation, recovery,
+    OvercommitRatios, Permission, Reply, VmDraft, operation, recovery,
 };
 use blixard_text::{Refusal, name};
 use blixard_util::mutants::{Mutant, injected};
@@ -56,7 +56,7 @@ pub(crate) fn node_up(tx: &mut Transaction<'_>, report: &NodeUpArgs<'_>) -> Resu
     operation::apply::node_restarted(tx)?;
     search::node_changed(tx, tx.cx.node);
     if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
-        change_vms_on(tx, tx.cx.node, Vm::host_gone)?;
+        change_vms_on(tx, tx.cx.node, VmDraft::host_gone)?;
         mark_jobs_lost(tx, tx.cx.node, "its host rebooted while it was running");
     }
     Ok(reply)

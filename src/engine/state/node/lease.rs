@@ -66,7 +66,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
     let has_agent = node.up_run == tx.cx.boot;
     if node.lease.expired {
         let back = change_node(tx, tx.cx.node, EventKind::Back, |node| (node.lease, node.up) = (lease, has_agent));
-        change_vms_on(tx, tx.cx.node, |vm| vm.node_back(&node.name))?;
+        change_vms_on(tx, tx.cx.node, |vm| vm.power.node_back(&node.name))?;
         recovery::apply::node_back(tx, &node)?;
         return back;
     }

@@ -107,7 +107,7 @@ fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Opti
     if let Some(backup) = vm.operations.iter().find(is_backup) {
         return Some(name(vm, backup));
     }
-    if vm.resume.as_ref().is_some_and(|resume| Some(resume.snapshot) == snapshot) {
+    if vm.power.resume.as_ref().is_some_and(|resume| Some(resume.snapshot) == snapshot) {
         return Some("it has yet to resume from that snapshot".to_owned());
     }
     let mut clones = state.vms.unfinished_clones_of(vm.id);
@@ -128,7 +128,7 @@ fn snapshot_reader(state: &State, vm: &Vm, snapshot: Option<SnapshotId>) -> Opti
 
 pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -> Result<(), Refusal> {
     let source = match operation.work {
-        Work::Migrate(_) => vm.node,
+        Work::Migrate(_) => vm.power.node,
         Work::MoveDisk(disk) => Some(disk.from),
         _ => None,
     };
@@ -152,7 +152,7 @@ pub(super) fn check_cancellable(state: &State, vm: &Vm, operation: &Operation) -
 pub(super) fn check_present(vm: &Vm) -> Result<(), Refusal> {
     let problem = if vm.volume.is_lost() {
         format!("has lost its disk: {}", vm.missing_disk_remedy())
-    } else if vm.node.is_none() || vm.volume.is_missing() {
+    } else if vm.power.node.is_none() || vm.volume.is_missing() {
         "has no disk on a node yet; start it first".to_owned()
     } else {
         return Ok(());
@@ -161,7 +161,7 @@ pub(super) fn check_present(vm: &Vm) -> Result<(), Refusal> {
 }
 
 fn check_node_up(state: &State, vm: &Vm) -> Result<(), Refusal> {
-    match vm.node.and_then(|id| state.nodes.get(id)) {
+    match vm.power.node.and_then(|id| state.nodes.get(id)) {
         Some(node) if !node.is_live() && state.rules().refuses_operations_on_down_nodes() => Err(Refusal::new(
             Code::HostDown,
             format!("the host is down: {} is on node '{}'; try again when it is back", vm.display_name(), node.name),
@@ -184,8 +184,8 @@ impl Vm {
     pub(crate) fn check_not_in(&self, kind: OperationKind) -> Result<(), Refusal> {
         self.operations.get(kind).map_or(Ok(()), |held| Err(busy(self, &name(self, held))))
     }
+}
 
-    pub(crate) fn check_no_operation(&self) -> Result<(), Refusal> {
-        self.operations.iter().try_for_each(|held| self.check_not_in(held.work.kind()))
-    }
+pub(crate) fn check_no_operation(vm: &Vm) -> Result<(), Refusal> {
+    vm.operations.iter().try_for_each(|held| vm.check_not_in(held.work.kind()))
 }

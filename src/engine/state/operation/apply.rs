@@ -7,7 +7,7 @@ use crate::transaction::Transaction;
 use crate::volume::named;
 use crate::{
     DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
-    Reply, State, Vm, VmId, VmSpec, VmTransition, Work, recovery,
+    Reply, State, VmDraft, VmId, VmSpec, VmTransition, Work, recovery,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ fn running(state: &State, id: OperationId) -> Option<(VmId, Operation)> {
 }
 
 /// Ends an operation without its node, and undoes its records.
-fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, work: &Work, reason: &str) -> VmTransition {
+fn fail(tx: &mut Transaction<'_>, vm: &mut VmDraft, work: &Work, reason: &str) -> VmTransition {
     match work {
         Work::Disk(job) => disk_job::reported(tx, vm, *job, &DiskJobOutcome::Failed(reason.to_owned())),
         Work::WriteDisk => {
@@ -156,7 +156,7 @@ pub(crate) fn node_lost(tx: &mut Transaction<'_>, node: NodeId) -> Result<(), Re
 /// The node has made every check, and asks to take the first step that cannot be undone.
 pub(crate) fn make_irreversible(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     id: OperationId,
 ) -> Result<VmTransition, Refusal> {
     let is_holder = vm.disk_node() == Some(tx.cx.node);
@@ -168,8 +168,8 @@ pub(crate) fn make_irreversible(
         return Ok(VmTransition::Unchanged);
     }
     match operation.work.kind() {
-        OperationKind::Revert if vm.is_active() => {
-            vm.kill_for_revert();
+        OperationKind::Revert if vm.power.is_active() => {
+            vm.power.kill_for_revert();
             return Ok(VmTransition::Changed(EventKind::Stopping));
         }
         OperationKind::WriteDisk => restore::commit(vm),

@@ -5,10 +5,10 @@
 use super::admit::{admit, check_not_read};
 use crate::transaction::Transaction;
 use crate::volume::snapshot::{BASES_MAX, take_temporary};
-use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, Vm, VmTransition, Work};
+use crate::{AccessTarget, EventKind, OperationKind, Permission, PlanId, SnapshotOrigin, VmDraft, VmTransition, Work};
 use blixard_text::Refusal;
 
-pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, plan: Option<PlanId>) -> Result<VmTransition, Refusal> {
+pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut VmDraft, plan: Option<PlanId>) -> Result<VmTransition, Refusal> {
     let id = vm.id;
     tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
     if plan.is_some() {
@@ -34,7 +34,7 @@ pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, plan: Option<PlanId>)
     Ok(change)
 }
 
-pub(super) fn end(vm: &mut Vm, outcome: Result<(), &str>) -> VmTransition {
+pub(super) fn end(vm: &mut VmDraft, outcome: Result<(), &str>) -> VmTransition {
     if let Some(Work::Backup(id)) = vm.operations.end(OperationKind::Backup, outcome).map(|ended| ended.work) {
         let plan = vm.volume.snapshot(id).and_then(|snapshot| snapshot.base_of);
         vm.volume

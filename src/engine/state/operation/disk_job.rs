@@ -6,10 +6,11 @@
 use crate::support::keyword_enum::words;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
+use crate::volume::snapshot::fork::add_shared_layer;
 use crate::volume::snapshot::rotate;
 use crate::{
-    ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmId,
-    VmTransition, Work,
+    ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmDraft,
+    VmId, VmOperations, VmTransition, Work,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -86,26 +87,29 @@ impl fmt::Display for DiskJob {
 }
 
 impl Vm {
-    /// Its disk job in words, such as `taking snapshot nightly`.
-    pub fn disk_job_text(&self) -> Option<String> {
-        self.operations.disk_job().map(|job| Work::Disk(job).describe(self))
-    }
-
     /// The VM and the snapshot that its disk or memory is being copied from.
     pub fn clone_source(&self) -> Option<(VmId, SnapshotId)> {
         match self.operations.disk_job() {
             Some(DiskJob::CloneFrom { vm, snapshot }) => Some((vm, snapshot)),
-            _ => self.fork_source(),
+            _ => self.power.fork_source(),
         }
     }
+}
 
+impl VmOperations {
     /// True during a job that gives its disk other contents. It cannot run until the job is over.
     pub fn is_disk_being_replaced(&self) -> bool {
-        let revert = self.operations.get(OperationKind::Revert);
-        self.operations.has(OperationKind::Clone)
-            || revert.is_some_and(|revert| revert.is_irreversible || revert.id.is_none())
+        let revert = self.get(OperationKind::Revert);
+        self.has(OperationKind::Clone) || revert.is_some_and(|revert| revert.is_irreversible || revert.id.is_none())
     }
 
+    pub(crate) fn record_disk_job_error(&mut self, message: &str) -> VmTransition {
+        self.last.disk_job_error = Some(truncate_message(message, ERROR_BYTES_MAX));
+        DiskJobEvent::Failed.with(message)
+    }
+}
+
+impl VmDraft {
     /// Fails all operations, because no node has the volume. If it is found, its files decide which snapshots exist.
     pub(crate) fn abandon_operations(&mut self, reason: &str) {
         self.operations.fail_all(reason);
@@ -133,14 +137,11 @@ impl Vm {
     /// Starts the oldest queued removal, unless there is a job.
     pub(crate) fn start_next_removal(&mut self) {
         let next = self.volume.snapshots.iter().find(|snapshot| snapshot.phase == SnapshotPhase::Removing);
-        if let Some(next) = next.filter(|_| self.operations.disk_job().is_none()) {
-            self.operations.begin(Work::Disk(DiskJob::Remove(next.id)));
+        if let Some(id) = next.map(|snapshot| snapshot.id)
+            && self.operations.disk_job().is_none()
+        {
+            self.operations.begin(Work::Disk(DiskJob::Remove(id)));
         }
-    }
-
-    pub(crate) fn record_disk_job_error(&mut self, message: &str) -> VmTransition {
-        self.operations.last.disk_job_error = Some(truncate_message(message, ERROR_BYTES_MAX));
-        DiskJobEvent::Failed.with(message)
     }
 
     fn disk_job_done(
@@ -174,7 +175,7 @@ impl Vm {
                 let name = name_of(id);
                 self.revert_last_boot(id, tx.rules());
                 self.revert_memory(id, tx.rules());
-                self.renew_generation_id(tx);
+                self.volume.renew_generation_id(tx);
                 DiskJobEvent::Reverted.with(&name)
             }
             DiskJob::CloneFrom { vm, snapshot } => {
@@ -182,65 +183,69 @@ impl Vm {
                 if tx.rules().tracks_disk_contents() {
                     self.volume.contents = Contents::Present;
                     if stored_bytes > 0 {
-                        self.add_shared_layer(tx, snapshot, stored_bytes);
+                        add_shared_layer(self, tx, snapshot, stored_bytes);
                     }
                 }
                 DiskJobEvent::Cloned.with(&format!("vms/{vm}"))
             }
         }
     }
+}
 
-    fn memory_failed(&mut self, id: SnapshotId, reason: &str) -> VmTransition {
-        let message = format!("{} failed: {reason}", self.disk_job_text().unwrap_or_default());
-        self.operations.end(OperationKind::Snapshot, Err(reason));
-        if let Some(snapshot) = self.volume.snapshot_mut(id) {
-            snapshot.memory = None;
-            snapshot.mark_for_removal();
-        }
-        self.record_disk_job_error(&message)
+/// Its disk job in words, such as `taking snapshot nightly`.
+pub fn disk_job_text(vm: &Vm) -> Option<String> {
+    vm.operations.disk_job().map(|job| Work::Disk(job).describe(vm))
+}
+
+fn memory_failed(vm: &mut VmDraft, id: SnapshotId, reason: &str) -> VmTransition {
+    let message = format!("{} failed: {reason}", disk_job_text(vm).unwrap_or_default());
+    vm.operations.end(OperationKind::Snapshot, Err(reason));
+    if let Some(snapshot) = vm.volume.snapshot_mut(id) {
+        snapshot.memory = None;
+        snapshot.mark_for_removal();
     }
+    vm.operations.record_disk_job_error(&message)
+}
 
-    fn disk_job_failed(&mut self, job: DiskJob, reason: &str) -> VmTransition {
-        let message = format!("{} failed: {reason}", self.disk_job_text().unwrap_or_default());
-        let has_begun = self.operations.end(job.kind(), Err(reason)).is_some_and(|ended| ended.is_irreversible);
-        match job {
-            DiskJob::Take(id) => self.volume.snapshots.retain(|snapshot| snapshot.id != id),
-            DiskJob::Remove(id) => {
-                if let Some(kept) = self.volume.snapshot_mut(id) {
-                    kept.phase =
-                        if has_begun || kept.was_damaged { SnapshotPhase::Damaged } else { SnapshotPhase::Ready };
-                    // Otherwise the removal would be repeated at once.
-                    kept.is_temporary = false;
-                }
-            }
-            DiskJob::Revert(_) => {}
-            // It must not boot from an empty disk in place of the copy.
-            DiskJob::CloneFrom { .. } => {
-                self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
-                if self.actual != ActualState::Stopped {
-                    self.desired = DesiredState::Stopped;
-                    self.ended();
-                }
+fn disk_job_failed(vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition {
+    let message = format!("{} failed: {reason}", disk_job_text(vm).unwrap_or_default());
+    let has_begun = vm.operations.end(job.kind(), Err(reason)).is_some_and(|ended| ended.is_irreversible);
+    match job {
+        DiskJob::Take(id) => vm.volume.snapshots.retain(|snapshot| snapshot.id != id),
+        DiskJob::Remove(id) => {
+            if let Some(kept) = vm.volume.snapshot_mut(id) {
+                kept.phase = if has_begun || kept.was_damaged { SnapshotPhase::Damaged } else { SnapshotPhase::Ready };
+                // Otherwise the removal would be repeated at once.
+                kept.is_temporary = false;
             }
         }
-        self.record_disk_job_error(&message)
+        DiskJob::Revert(_) => {}
+        // It must not boot from an empty disk in place of the copy.
+        DiskJob::CloneFrom { .. } => {
+            vm.power.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
+            if vm.power.actual != ActualState::Stopped {
+                vm.power.desired = DesiredState::Stopped;
+                vm.ended();
+            }
+        }
     }
+    vm.operations.record_disk_job_error(&message)
 }
 
 /// Applies the outcome of a job. A report about any other job than the current one has no effect.
-pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, job: DiskJob, outcome: &DiskJobOutcome) -> VmTransition {
+pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut VmDraft, job: DiskJob, outcome: &DiskJobOutcome) -> VmTransition {
     if vm.operations.disk_job() != Some(job) {
         return VmTransition::Unchanged;
     }
     let change = match outcome {
         DiskJobOutcome::Done { stored_bytes, was_frozen } => vm.disk_job_done(tx, job, *stored_bytes, *was_frozen),
-        DiskJobOutcome::Failed(reason) => vm.disk_job_failed(job, reason),
+        DiskJobOutcome::Failed(reason) => disk_job_failed(vm, job, reason),
         DiskJobOutcome::Saved { stored_bytes, memory } => match (job, memory) {
             (DiskJob::Take(id), Ok(file)) => {
                 let taken = vm.disk_job_done(tx, job, *stored_bytes, false);
                 vm.memory_saved(id, file).unwrap_or(taken)
             }
-            (DiskJob::Take(id), Err(reason)) => vm.memory_failed(id, reason),
+            (DiskJob::Take(id), Err(reason)) => memory_failed(vm, id, reason),
             _ => return VmTransition::Unchanged,
         },
     };

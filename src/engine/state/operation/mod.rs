@@ -22,7 +22,10 @@ pub(crate) mod write;
 
 pub use admit::admit;
 pub use apply::{OperationRequest, OperationVerb};
+pub use disk_job::disk_job_text;
+pub use migration::as_running;
 pub use restore::{Restore, SavedVm};
+pub use storage_move::is_paused_for_move;
 pub use table::{CLIENT_TIMEOUT_MS, OperationRecord, OperationState, Operations};
 pub use write::check_replaceable;
 

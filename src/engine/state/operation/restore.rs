@@ -5,6 +5,7 @@ use super::admit::{admit, check_not_read};
 use super::write::{check_replaceable, place_disk};
 use crate::scheduler::vm_placement::check_disk_resize;
 use crate::transaction::Transaction;
+use crate::vm::check_not_active;
 use crate::vm::create::{ImageNeed, admit_vm};
 use crate::vm::service::with_permitted_secrets;
 use crate::vm::spec::UNIT_BYTES;
@@ -12,7 +13,7 @@ use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, und
 use crate::volume::named::settle::remove_volume;
 use crate::{
     AccessTarget, ActualState, DiskWriteStatus, EventKind, NamedVolume, Operation, OperationKind, Permission, State,
-    Vm, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
+    VmDraft, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
 };
 
 use blixard_text::Refusal;
@@ -80,7 +81,8 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
         _ => tx.user(),
     };
     let spec = with_permitted_secrets(tx, owner, spec.clone());
-    let mut vm = Vm { name: None, ..admit_vm(tx, saved.name.as_deref(), &spec, owner, ImageNeed::Data)? };
+    let mut vm = admit_vm(tx, saved.name.as_deref(), &spec, owner, ImageNeed::Data)?;
+    vm.name = None;
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     Ok(tx.add_vm(vm))
 }
@@ -96,12 +98,12 @@ pub(super) fn begin_in_place(
     tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
     tx.edit_vm(id, |tx, vm| {
         if vm.volume.is_missing() && vm.operations.is_empty() {
-            vm.node = None;
+            vm.power.node = None;
         }
         admit(tx.state, vm, OperationKind::Restore)?;
         let keeps_disk = !replace && !vm.volume.is_missing();
         if keeps_disk {
-            vm.check_not_active("its volumes can be restored")?;
+            check_not_active(vm, "its volumes can be restored")?;
         } else {
             reserve_disk(tx, vm, disk_bytes)?;
         }
@@ -119,7 +121,7 @@ pub(super) fn begin_in_place(
     Ok(id)
 }
 
-fn reserve_disk(tx: &Transaction<'_>, vm: &mut Vm, disk_bytes: u64) -> Result<(), Refusal> {
+fn reserve_disk(tx: &Transaction<'_>, vm: &mut VmDraft, disk_bytes: u64) -> Result<(), Refusal> {
     check_not_read(tx.state, vm, None)?;
     let mut replaced = vm.clone();
     // A disk with snapshots is moved aside, where no quota counts it.
@@ -127,7 +129,7 @@ fn reserve_disk(tx: &Transaction<'_>, vm: &mut Vm, disk_bytes: u64) -> Result<()
         replaced.volume.snapshots.clear();
     }
     check_replaceable(tx.state, &replaced)?;
-    vm.require_data();
+    vm.volume.require_data();
 
     let charged = vm.usage();
     let spec = VmSpec {
@@ -143,10 +145,10 @@ fn reserve_disk(tx: &Transaction<'_>, vm: &mut Vm, disk_bytes: u64) -> Result<()
     Ok(())
 }
 
-fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, mut restore: Restore, replace: bool) -> Result<(), Refusal> {
+fn begin(tx: &mut Transaction<'_>, vm: &mut VmDraft, mut restore: Restore, replace: bool) -> Result<(), Refusal> {
     restore.since = tx.cx.seq;
     vm.operations.begin(Work::Restore(restore.clone()));
-    if vm.node.is_none() && !restore.saved.volumes.is_empty() || !restore.is_new && !restore.keeps_disk {
+    if vm.power.node.is_none() && !restore.saved.volumes.is_empty() || !restore.is_new && !restore.keeps_disk {
         place_disk(tx, vm)?;
     }
     for volume in &restore.saved.volumes {
@@ -165,7 +167,7 @@ fn begin(tx: &mut Transaction<'_>, vm: &mut Vm, mut restore: Restore, replace: b
 fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<VmId, Refusal> {
     let same = saved.identity.and_then(|identity| state.vms.get(identity.id).filter(|vm| vm.identity() == identity));
     let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
-    match (same.filter(|vm| vm.actual != ActualState::Deleting), named) {
+    match (same.filter(|vm| vm.power.actual != ActualState::Deleting), named) {
         (Some(vm), _) if vm.volume.is_missing() => Ok(vm.id),
         (Some(saved), Some(named)) if replace && saved.id != named.id => Err(Refusal::invalid(format!(
             "invalid request: the backup is of {}, but its name now belongs to vm {}; choose one with --name",
@@ -183,16 +185,16 @@ fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<VmId, Refusal
 }
 
 /// The disk is about to be replaced. It must never boot under another instance id, even if the client is killed now.
-pub(super) fn commit(vm: &mut Vm) {
+pub(super) fn commit(vm: &mut VmDraft) {
     if let Some(Operation { work: Work::Restore(restore), is_irreversible, .. }) =
         vm.operations.get_mut(OperationKind::Restore)
     {
         *is_irreversible = !restore.is_new;
-        vm.instance_id = restore.saved.instance_id.as_deref().map(Arc::from).or(vm.instance_id.take());
+        vm.boot.instance_id = restore.saved.instance_id.as_deref().map(Arc::from).or(vm.boot.instance_id.take());
     }
 }
 
-pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -> Result<VmTransition, Refusal> {
+pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut VmDraft, restore: &Restore) -> Result<VmTransition, Refusal> {
     vm.check_not_in(OperationKind::WriteDisk)?;
     match vm.operations.disk_write() {
         _ if restore.keeps_disk => {}
@@ -215,15 +217,15 @@ pub(super) fn finish(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore) -
         vm.name = Some(name.into());
     }
     if !restore.keeps_disk {
-        vm.outdate_last_boot(tx.rules());
+        vm.boot.outdate_last_boot(tx.rules());
     }
-    vm.renew_generation_id(tx);
-    vm.volume_is_back("restored");
+    vm.volume.renew_generation_id(tx);
+    vm.power.volume_is_back("restored");
     vm.operations.end(OperationKind::Restore, Ok(()));
     Ok(VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Ok(()))))
 }
 
-pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore, reason: &str) -> VmTransition {
+pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut VmDraft, restore: &Restore, reason: &str) -> VmTransition {
     let ended = vm.operations.end(OperationKind::Restore, Err(reason));
     if vm.operations.get(OperationKind::WriteDisk).is_some_and(|write| !write.is_irreversible) {
         vm.operations.fail_write(reason);
@@ -238,7 +240,7 @@ pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, restore: &Restore, rea
     }
     restore.volumes.iter().for_each(|id| undo_reservation(tx, vm, *id, &restore.displaced));
     if ended.is_some_and(|operation| operation.is_irreversible) {
-        vm.error =
+        vm.power.error =
             Some("a restore was interrupted, and may lack volumes or firmware state; repeat it with --replace".into());
     }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Err(reason)))

@@ -16,8 +16,9 @@ use crate::volume::location::check_storage;
 use crate::volume::named::attach::check_volume_failover;
 use crate::volume::named::placement::free_bytes;
 use crate::volume::named::settle::store_volume;
+use crate::volume::snapshot::clone::volume_node;
 use crate::volume::storage_id;
-use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VmTransition, VolumeId};
+use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VmDraft, VmTransition, VolumeId};
 use blixard_text::{Refusal, size};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -60,11 +61,9 @@ pub enum MoveReport {
     Paused(bool),
 }
 
-impl Vm {
-    pub fn is_paused_for_move(&self) -> bool {
-        is_running(self)
-            && self.operations.storage_move().is_some_and(|disk| disk.is_paused && disk.generation == self.generation)
-    }
+pub fn is_paused_for_move(vm: &Vm) -> bool {
+    is_running(vm)
+        && vm.operations.storage_move().is_some_and(|disk| disk.is_paused && disk.generation == vm.power.generation)
 }
 
 impl VmOperations {
@@ -85,7 +84,7 @@ impl VmOperations {
 /// The verb `move`.
 pub(crate) fn begin(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     storage: &str,
     volume: Option<&str>,
 ) -> Result<VmTransition, Refusal> {
@@ -101,15 +100,17 @@ pub(crate) fn begin(
     }
     check_allowed(vm, volume.as_ref(), &to)?;
     vm.operations.last.disk_job_error = None;
-    if volume.as_ref().map_or(vm.volume.is_missing() || vm.node.is_none(), |volume| volume.contents.search().is_some())
+    if volume
+        .as_ref()
+        .map_or(vm.volume.is_missing() || vm.power.node.is_none(), |volume| volume.contents.search().is_some())
     {
         // There is nothing to copy. The disk is looked for, restored or created on the new storage.
         assign(tx, vm, volume, to);
         return Ok(VmTransition::Changed(EventKind::Set));
     }
     check_present(vm)?;
-    let node = vm.volume_node()?;
-    let is_live = !vm.is_stopped();
+    let node = volume_node(vm)?;
+    let is_live = !vm.power.is_stopped();
     check_copyable(vm, volume.as_ref(), is_live)?;
     check_fits(
         tx.state,
@@ -119,17 +120,18 @@ pub(crate) fn begin(
     )?;
     vm.volume.release_bases(|_| true);
     let volume = volume.map(|volume| volume.id);
-    vm.operations.begin(Work::MoveStorage(StorageMove {
+    let disk = StorageMove {
         copy: tx.cx.seq,
         volume,
         from,
         to,
         node,
-        generation: vm.generation,
+        generation: vm.power.generation,
         is_live,
         phase: MovePhase::Copying,
         is_paused: false,
-    }));
+    };
+    vm.operations.begin(Work::MoveStorage(disk));
     Ok(VmTransition::Changed(EventKind::Set))
 }
 
@@ -153,7 +155,7 @@ fn check_copyable(vm: &Vm, volume: Option<&NamedVolume>, is_live: bool) -> Resul
     };
     let reason = if has_snapshots {
         "snapshots cannot move to another storage; remove them first"
-    } else if vm.resume.is_some() {
+    } else if vm.power.resume.is_some() {
         "its saved memory cannot move to another storage; resume it first"
     } else if is_live && !is_running(vm) {
         "it is starting or stopping; wait for that"
@@ -181,22 +183,23 @@ fn check_fits(state: &State, node: NodeId, to: &Option<Arc<str>>, bytes: u64) ->
 }
 
 fn is_running(vm: &Vm) -> bool {
-    matches!(vm.actual, ActualState::Running | ActualState::Paused)
+    matches!(vm.power.actual, ActualState::Running | ActualState::Paused)
 }
 
-fn assign(tx: &mut Transaction<'_>, vm: &mut Vm, volume: Option<NamedVolume>, to: Option<Arc<str>>) {
+fn assign(tx: &mut Transaction<'_>, vm: &mut VmDraft, volume: Option<NamedVolume>, to: Option<Arc<str>>) {
     let name = storage_id::name_of(to.as_deref());
     if let Some(mut volume) = volume {
         volume.contents.redirect_search(storage_id::name_of(volume.shared_storage.as_deref()), name, tx.cx.seq);
         return store_volume(tx, NamedVolume { shared_storage: to, found_as: None, ..volume }, Some(EventKind::Set));
     }
     Arc::make_mut(&mut vm.spec).storage = Some(name.to_owned());
-    vm.volume.contents.redirect_search(storage_id::name_of(vm.volume.shared_storage.as_deref()), name, tx.cx.seq);
+    let disk = &mut vm.volume;
+    disk.contents.redirect_search(storage_id::name_of(disk.shared_storage.as_deref()), name, tx.cx.seq);
     vm.volume.shared_storage = to;
     vm.volume.found_as = None;
 }
 
-pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report: &MoveReport) -> VmTransition {
+pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut VmDraft, copy: u64, report: &MoveReport) -> VmTransition {
     let Some(disk) = vm.operations.storage_move().filter(|disk| disk.copy == copy).cloned() else {
         return VmTransition::Unchanged;
     };
@@ -211,7 +214,7 @@ pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report:
         }
         (MoveReport::Cleaned, MovePhase::Failed(reason)) => {
             vm.operations.end(OperationKind::MoveStorage, Err(reason));
-            vm.record_disk_job_error(&format!(
+            vm.operations.record_disk_job_error(&format!(
                 "moving to storage {} failed: {reason}",
                 storage_id::name_of(disk.to.as_deref())
             ))
@@ -228,16 +231,21 @@ pub(crate) fn reported(tx: &mut Transaction<'_>, vm: &mut Vm, copy: u64, report:
 
 /// A VM counts as running during the short pause for a switch. Without its daemon, that pause lasts.
 pub(crate) fn show_pauses_on(tx: &mut Transaction<'_>, node: NodeId) {
-    let is_hidden = |vm: &&Arc<Vm>| vm.actual == ActualState::Running && vm.is_paused_for_move();
+    let is_hidden = |vm: &&Arc<Vm>| vm.power.actual == ActualState::Running && is_paused_for_move(vm);
     for id in ids(tx.state.vms.on_node(node).filter(is_hidden)) {
         tx.update_vm(id, |_, vm| {
-            vm.actual = ActualState::Paused;
+            vm.power.actual = ActualState::Paused;
             VmTransition::Changed(EventKind::Paused)
         });
     }
 }
 
-fn switch(tx: &mut Transaction<'_>, vm: &mut Vm, disk: StorageMove, uses_image: bool) -> Result<VmTransition, Refusal> {
+fn switch(
+    tx: &mut Transaction<'_>,
+    vm: &mut VmDraft,
+    disk: StorageMove,
+    uses_image: bool,
+) -> Result<VmTransition, Refusal> {
     let mut volume = disk.volume.map(|id| tx.state.volumes.existing(id)).transpose()?;
     // The spec may have changed meanwhile.
     check_allowed(vm, volume.as_ref(), &disk.to)?;
@@ -256,18 +264,18 @@ fn switch(tx: &mut Transaction<'_>, vm: &mut Vm, disk: StorageMove, uses_image: 
     Ok(VmTransition::Changed(EventKind::Set))
 }
 
-pub(super) fn fail(vm: &mut Vm, reason: &str) -> VmTransition {
+pub(super) fn fail(vm: &mut VmDraft, reason: &str) -> VmTransition {
     vm.operations.decide_move(MovePhase::Failed(truncate_message(reason, EVENT_MESSAGE_BYTES_MAX)));
     VmTransition::Changed(EventKind::Set)
 }
 
 /// Fails a move whose copy may miss the guest's writes.
-pub(super) fn follow(vm: &mut Vm) {
+pub(super) fn follow(vm: &mut VmDraft) {
     let Some(disk) = vm.operations.storage_move() else { return };
-    let is_as_before = if disk.is_live { is_running(vm) } else { vm.is_stopped() };
-    if vm.node.is_none() {
+    let is_as_before = if disk.is_live { is_running(vm) } else { vm.power.is_stopped() };
+    if vm.power.node.is_none() {
         vm.operations.end(OperationKind::MoveStorage, Err("the VM has lost its node"));
-    } else if !is_as_before || vm.generation != disk.generation || vm.node != Some(disk.node) {
+    } else if !is_as_before || vm.power.generation != disk.generation || vm.power.node != Some(disk.node) {
         fail(vm, "the VM was started or stopped; move it again");
     }
 }

@@ -3,7 +3,7 @@
 use crate::support::keyword_enum::words;
 use crate::transaction::Moment;
 use crate::transaction::context::Context;
-use crate::{AccessTarget, NamedVolume, NodeId, OperationId, OperationKind, State, Vm, VmId, VolumeId};
+use crate::{AccessTarget, NamedVolume, NodeId, OperationId, OperationKind, State, VmDraft, VmId, VolumeId};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, Vector};
@@ -111,7 +111,7 @@ impl Operations {
     }
 
     /// Numbers the VM's new operations, and records the outcomes of its ended ones. Returns true if there were any.
-    pub(crate) fn follow(&mut self, vm: &mut Vm, at: Moment) -> bool {
+    pub(crate) fn follow(&mut self, vm: &mut VmDraft, at: Moment) -> bool {
         let ended = std::mem::take(&mut vm.operations.ended);
         let is_changed = !ended.is_empty() || vm.operations.iter().any(|operation| operation.id.is_none());
         for (id, error) in ended {
@@ -129,7 +129,7 @@ impl Operations {
                 id,
                 kind,
                 vm: vm.id,
-                node: vm.node,
+                node: vm.power.node,
                 description,
                 started: at.now,
                 ended: None,

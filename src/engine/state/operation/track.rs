@@ -3,10 +3,10 @@
 use super::admit::check_not_read;
 use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::Transaction;
-use crate::{ObjectKind, OperationKind, Snapshot, SnapshotPhase, State, Vm, Work};
+use crate::{ObjectKind, OperationKind, Snapshot, SnapshotPhase, State, Vm, VmDraft, Work};
 
 /// Starts and ends the operations that follow from a VM's transition, and records all of them in the table.
-pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
+pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut VmDraft) {
     match (vm.disk_to_grow(), vm.operations.has(OperationKind::GrowDisk)) {
         (Some(_), false) => vm.operations.begin(Work::GrowDisk),
         (None, true) => drop(vm.operations.end(OperationKind::GrowDisk, Ok(()))),
@@ -33,7 +33,7 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
 }
 
 /// Fails a backup whose snapshot has failed.
-fn follow_backup(vm: &mut Vm) {
+fn follow_backup(vm: &mut VmDraft) {
     if vm.operations.iter().any(|held| matches!(held.work, Work::Backup(id) if vm.volume.snapshot(id).is_none())) {
         let reason = vm.operations.last.disk_job_error.clone();
         vm.operations.end(OperationKind::Backup, Err(reason.as_deref().unwrap_or("its snapshot is gone")));

@@ -8,7 +8,8 @@ use crate::scheduler::vm_placement::place;
 use crate::support::keyword_enum::words;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
-use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, State, Vm, VmTransition, Work};
+use crate::vm::{check_not_active, check_unprotected};
+use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, State, Vm, VmDraft, VmTransition, Work};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -48,10 +49,10 @@ impl DiskWrite {
     }
 }
 
-impl Vm {
+impl VmOperations {
     /// True between the start of a write to its disk and the report of the outcome.
     pub fn is_disk_being_written(&self) -> bool {
-        self.operations.has(OperationKind::WriteDisk)
+        self.has(OperationKind::WriteDisk)
     }
 }
 
@@ -70,18 +71,18 @@ impl VmOperations {
 /// EINVAL: it has no disk. EBUSY: it is not stopped, is protected, or its disk is in use or has snapshots.
 pub fn check_replaceable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     let id = vm.id;
-    if vm.is_diskless() {
+    if vm.spec.is_diskless() {
         return Err(Refusal::invalid(format!("invalid write: vm {id} has no disk; set disk= first")));
     }
-    vm.check_not_active("its disk can be written")?;
+    check_not_active(vm, "its disk can be written")?;
     vm.check_not_failed_clone()?;
     admit(state, vm, OperationKind::WriteDisk)?;
     // A restore has made these checks before its own write.
     let destroys_data = !vm.volume.is_missing() && !vm.operations.has(OperationKind::Restore);
     if destroys_data && vm.disk_node().is_some() {
-        vm.check_unprotected()?;
+        check_unprotected(vm)?;
     }
-    let reason = if vm.actual == ActualState::Waiting || vm.retries.due_ms.is_some() {
+    let reason = if vm.power.actual == ActualState::Waiting || vm.power.retries.due_ms.is_some() {
         "it is waiting to be started; stop it first"
     } else if destroys_data && !vm.volume.snapshots.is_empty() {
         "its disk has snapshots; remove them first"
@@ -92,7 +93,7 @@ pub fn check_replaceable(state: &State, vm: &Vm) -> Result<(), Refusal> {
 }
 
 /// Chooses a node for a disk that has none, so that it can be written before the VM starts.
-pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut VmDraft) -> Result<VmTransition, Refusal> {
     if vm.disk_node().is_some() {
         return Ok(VmTransition::Unchanged);
     }
@@ -102,15 +103,15 @@ pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut Vm) -> Result<VmTransiti
     written.volume.snapshots.clear();
     let placed =
         place(tx.state, &written, None).or_else(|_no_capacity| place(tx.state, &written.as_disk_only(), None))?;
-    vm.place_stopped(placed.node, "its disk was written there");
+    vm.power.place_stopped(placed.node, "its disk was written there");
     if !vm.operations.has(OperationKind::Restore) {
-        (vm.desired, vm.actual) = (DesiredState::Stopped, ActualState::Stopped);
+        (vm.power.desired, vm.power.actual) = (DesiredState::Stopped, ActualState::Stopped);
     }
     Ok(VmTransition::Changed(EventKind::Stopped))
 }
 
 /// Applies a node's report. It is about the disk, so it holds for any generation.
-pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, write: &DiskWrite) -> Result<VmTransition, Refusal> {
+pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut VmDraft, write: &DiskWrite) -> Result<VmTransition, Refusal> {
     if vm.disk_node() != Some(tx.cx.node) {
         return Err(Refusal::stale(format!("the disk of vm {} is not on node {} any more", vm.id, tx.cx.node)));
     }
@@ -120,12 +121,12 @@ pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut Vm, write: &DiskWrite) -> 
             vm.operations.last.disk_write = None;
             vm.operations.begin(Work::WriteDisk);
         }
-        _ if !vm.is_disk_being_written() => return Ok(VmTransition::Unchanged),
+        _ if !vm.operations.is_disk_being_written() => return Ok(VmTransition::Unchanged),
         DiskWriteStatus::Failed => vm.operations.fail_write(&write.error),
         DiskWriteStatus::Done => {
             vm.operations.end(OperationKind::WriteDisk, Ok(()));
             vm.operations.last.disk_write = Some(DiskWrite::new(DiskWriteStatus::Done));
-            vm.renew_generation_id(tx);
+            vm.volume.renew_generation_id(tx);
             if tx.rules().tracks_disk_contents() {
                 vm.volume.contents = Contents::Present;
                 vm.volume.found_as = None;

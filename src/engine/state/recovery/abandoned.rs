@@ -4,7 +4,7 @@
 //! the older data, so the newer backup is no longer an earlier state of it.
 
 use super::SavedBackup;
-use crate::Vm;
+use crate::RecoveryState;
 use serde::{Deserialize, Serialize};
 
 /// Backups from before this many recoveries are too old to be chosen, because the VM has been saved since.
@@ -19,7 +19,7 @@ pub struct AbandonedPeriod {
     recovered_ms: u64,
 }
 
-impl Vm {
+impl RecoveryState {
     pub fn has_abandoned(&self, backup: &SavedBackup) -> bool {
         self.abandoned.iter().any(|period| period.restored < backup.order && backup.order < period.recovered_ms)
     }

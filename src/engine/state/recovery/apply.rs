@@ -1,6 +1,7 @@
 //! The verb `recover`, the reports of a recovery's target, and what the loss or return of a node does to recoveries.
 
-use super::stranded::CHOOSE_UNSAVED;
+use super::policy::wants_restore;
+use super::stranded::{CHOOSE_UNSAVED, runs_after_recovery};
 use super::switch::{start_after_switch, switch};
 use super::{
     Automatic, Choices, Outcome, Recovery, RecoveryRecord, RecoveryReport, RecoveryRequest, SavedBackup, policy,
@@ -10,8 +11,8 @@ use crate::transaction::Transaction;
 use crate::vm::device::ATTACHED_VOLUMES_MAX;
 use crate::volume::named::settle::store_volume;
 use crate::{
-    ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Reply, State, Vm, VmId, VmTransition,
-    Work,
+    ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Power, RecoveryState, Reply, State, Vm,
+    VmDraft, VmId, VmTransition, Work,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ pub(crate) fn recover(tx: &mut Transaction<'_>, id: NodeId, request: &RecoveryRe
     let node = tx.state.nodes.existing(id)?;
     check_is_lost(&node)?;
     let chosen = chosen_vms(tx.state, &node, request)?;
-    let unfenced = Vec::from_iter(chosen.iter().filter(|vm| vm.may_run_on(id)).take(VMS_NAMED_MAX).map(Vm::label));
+    let unfenced =
+        Vec::from_iter(chosen.iter().filter(|vm| vm.power.may_run_on(id)).take(VMS_NAMED_MAX).map(Vm::label));
     if !unfenced.is_empty() && !request.host_is_off {
         return Err(Refusal::busy(format!(
             "node '{}' is busy: these VMs have no fence, and may still be running there: {}; make sure that the host \
@@ -63,7 +65,8 @@ fn chosen_vms(state: &State, node: &Node, request: &RecoveryRequest) -> Result<V
     let stranded = state.stranded_on(node.id);
     for id in &request.vms {
         let vm = state.vms.existing(*id)?;
-        let was_recovered = vm.recovery.as_ref().is_some_and(|record| record.node == node.id && record.is_done());
+        let was_recovered =
+            vm.recovery.record.as_ref().is_some_and(|record| record.node == node.id && record.is_done());
         if !was_recovered && stranded.iter().all(|other| other.id != *id) {
             return Err(Refusal::invalid(format!(
                 "invalid vms=: {} does not depend on node '{}'; see nodes/{}/recovery",
@@ -80,7 +83,7 @@ fn chosen_vms(state: &State, node: &Node, request: &RecoveryRequest) -> Result<V
         }
     }
     // If there is not room for all, the VMs that should run get it.
-    chosen.sort_by_key(|vm| std::cmp::Reverse((vm.runs_after_recovery(), vm.spec.priority)));
+    chosen.sort_by_key(|vm| std::cmp::Reverse((runs_after_recovery(vm), vm.spec.priority)));
     Ok(chosen)
 }
 
@@ -101,10 +104,10 @@ pub(super) fn begin(
     }
     let (attempt, is_automatic) = (tx.cx.seq, schedule.is_some());
     let recovery = Recovery { from: node.id, target, attempt, lost, reserved, choices, is_automatic, backup: None };
-    let mark_pending = |vm: &mut Vm| {
-        vm.set_outcome(node, Outcome::Pending);
+    let mark_pending = |vm: &mut VmDraft| {
+        vm.recovery.set_outcome(node, Outcome::Pending);
         if let Some(schedule) = schedule {
-            vm.set_schedule(schedule);
+            vm.recovery.set_schedule(schedule);
         }
     };
     if recovery.lost.is_empty() {
@@ -125,7 +128,7 @@ pub(super) fn begin(
     tx.update_vm(id, |_, vm| {
         vm.operations.begin(Work::Recover(recovery));
         mark_pending(vm);
-        vm.explain_wait(&format!("it is being restored from a backup, because node '{}' is lost", node.name));
+        vm.power.explain_wait(&format!("it is being restored from a backup, because node '{}' is lost", node.name));
         if is_moving { vm.abort_disk_move("the node that has the disk is lost") } else { recovering.clone() }
     });
     if is_moving {
@@ -209,7 +212,7 @@ fn end(tx: &mut Transaction<'_>, id: VmId, reason: &str) -> Result<Reply, Refusa
 }
 
 /// Ends the VM's recovery, which leaves the VM as it was.
-fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+fn fail(tx: &mut Transaction<'_>, vm: &mut VmDraft, reason: &str) -> VmTransition {
     let Some(recovery) = vm.operations.recovery().cloned() else { return VmTransition::Unchanged };
     vm.operations.end(OperationKind::Recover, Err(reason));
     announce_volumes(tx, &recovery);
@@ -219,20 +222,22 @@ fn fail(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
     VmTransition::Changed(event)
 }
 
-pub(crate) fn cancel(tx: &mut Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+pub(crate) fn cancel(tx: &mut Transaction<'_>, vm: &mut VmDraft, reason: &str) -> VmTransition {
     let change = fail(tx, vm, reason);
     policy::give_up(vm);
     change
 }
 
 /// Follows any change of a VM, which may no longer need a recovery.
-pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
-    let Some(node) = vm.recovery.as_ref().filter(|record| !record.is_done()).map(|record| record.node) else { return };
-    let is_deleted = vm.actual == ActualState::Deleting;
+pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut VmDraft) {
+    let Some(node) = vm.recovery.record.as_ref().filter(|record| !record.is_done()).map(|record| record.node) else {
+        return;
+    };
+    let is_deleted = vm.power.actual == ActualState::Deleting;
     if let Some(recovery) = vm.operations.recovery().cloned() {
         let reason = if is_deleted {
             "the VM was deleted"
-        } else if recovery.is_automatic && !vm.wants_restore() {
+        } else if recovery.is_automatic && !wants_restore(vm) {
             // That is how an owner keeps the newer data in use.
             "the VM was stopped, or no longer has ha=restore"
         } else {
@@ -240,9 +245,9 @@ pub(crate) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
         };
         vm.operations.end(OperationKind::Recover, Err(reason));
         announce_volumes(tx, &recovery);
-        vm.drop_recovery_record();
+        drop_recovery_record(vm);
     } else if !tx.state.is_stranded(vm, node) {
-        vm.drop_recovery_record();
+        drop_recovery_record(vm);
     }
 }
 
@@ -261,7 +266,7 @@ pub(crate) fn node_lost(tx: &mut Transaction<'_>, lost: &Node) -> Result<(), Ref
     Ok(())
 }
 
-fn change_target(tx: &mut Transaction<'_>, vm: &mut Vm, lost: &Node) -> Result<VmTransition, Refusal> {
+fn change_target(tx: &mut Transaction<'_>, vm: &mut VmDraft, lost: &Node) -> Result<VmTransition, Refusal> {
     let Some(old) = vm.operations.recovery().cloned() else { return Ok(VmTransition::Unchanged) };
     let (target, reserved) = match tx.state.plan_recovery(vm, old.from, old.choices) {
         Ok(planned) => planned,
@@ -307,40 +312,44 @@ pub(crate) fn node_forgotten(tx: &mut Transaction<'_>, node: &Node) -> Result<()
 
 /// Removes the records of the recoveries from this node that have not succeeded.
 fn drop_records(tx: &mut Transaction<'_>, node: NodeId) {
-    let is_stale = |vm: &Vm| vm.recovery.as_ref().is_some_and(|record| record.node == node && !record.is_done());
+    let is_stale = |vm: &Vm| vm.recovery.record.as_ref().is_some_and(|record| record.node == node && !record.is_done());
     for id in tx.state.vms.ids_where(is_stale) {
         tx.update_vm(id, |_, vm| {
-            vm.drop_recovery_record();
+            drop_recovery_record(vm);
             VmTransition::Observed
         });
     }
 }
 
-impl Vm {
+impl RecoveryState {
     pub(super) fn set_outcome(&mut self, node: &Node, outcome: Outcome) {
-        let earlier = self.recovery.as_ref().filter(|record| record.node == node.id && !record.is_done());
+        let earlier = self.record.as_ref().filter(|record| record.node == node.id && !record.is_done());
         let automatic = earlier.and_then(|record| record.automatic);
         let record = RecoveryRecord { node: node.id, node_name: node.name.as_str().into(), outcome, automatic };
-        self.recovery = Some(Arc::new(record));
+        self.record = Some(Arc::new(record));
     }
+}
 
+impl VmDraft {
     pub(super) fn record_failure(&mut self, node: &Node, reason: &str) -> EventKind {
-        self.set_outcome(node, Outcome::Failed(truncate_message(reason, ERROR_BYTES_MAX)));
-        self.explain_wait(&format!("it cannot be recovered from node '{}': {reason}", node.name));
+        self.recovery.set_outcome(node, Outcome::Failed(truncate_message(reason, ERROR_BYTES_MAX)));
+        self.power.explain_wait(&format!("it cannot be recovered from node '{}': {reason}", node.name));
         EventKind::operation_ended(OperationKind::Recover, Err(reason))
     }
+}
 
+impl Power {
     /// In any other state, the VM's error explains that state.
     pub(super) fn explain_wait(&mut self, reason: &str) {
         if self.actual == ActualState::Waiting {
             self.error = Some(truncate_message(reason, ERROR_BYTES_MAX));
         }
     }
+}
 
-    /// Keeps only the record of a recovery that has succeeded.
-    fn drop_recovery_record(&mut self) {
-        if self.recovery.take_if(|record| !record.is_done()).is_some() && self.actual != ActualState::Failed {
-            self.error = None;
-        }
+/// Keeps only the record of a recovery that has succeeded.
+fn drop_recovery_record(vm: &mut VmDraft) {
+    if vm.recovery.record.take_if(|record| !record.is_done()).is_some() && vm.power.actual != ActualState::Failed {
+        vm.power.error = None;
     }
 }

@@ -3,9 +3,10 @@
 //! Lease renewals drive it, so it needs no timer, and it follows later changes of the VM's attributes.
 
 use super::apply::begin;
+use super::policy::{next_schedule, wants_restore};
 use super::{Automatic, Choices, Outcome};
 use crate::transaction::Transaction;
-use crate::{EventKind, HaPolicy, Node, OperationKind, Vm, VmTransition};
+use crate::{EventKind, HaPolicy, Node, OperationKind, Vm, VmDraft, VmTransition};
 use blixard_text::time::rfc3339;
 use blixard_util::mutants::{Mutant, injected};
 
@@ -25,7 +26,7 @@ pub(crate) fn settle(tx: &mut Transaction<'_>) {
     }
     for node in Vec::from_iter(tx.state.nodes.iter().filter(|node| node.lease.expired).cloned()) {
         let mut vms = tx.state.stranded_on(node.id);
-        vms.retain(|vm| vm.spec.ha == HaPolicy::Restore || vm.schedule().is_some());
+        vms.retain(|vm| vm.spec.ha == HaPolicy::Restore || vm.recovery.schedule().is_some());
         vms.sort_by_key(|vm| std::cmp::Reverse(vm.spec.priority));
         for id in Vec::from_iter(vms.into_iter().map(|vm| vm.id)) {
             if let Ok(vm) = tx.state.vms.existing(id) {
@@ -36,34 +37,34 @@ pub(crate) fn settle(tx: &mut Transaction<'_>) {
 }
 
 fn step(tx: &mut Transaction<'_>, vm: &Vm, node: &Node) {
-    let has_other_loss = vm.recovery.as_ref().is_some_and(|record| record.node != node.id && !record.is_done());
+    let has_other_loss = vm.recovery.record.as_ref().is_some_and(|record| record.node != node.id && !record.is_done());
     if vm.operations.has(OperationKind::Recover) || has_other_loss {
         return;
     }
-    if !vm.wants_restore() {
+    if !wants_restore(vm) {
         // Its owner has stopped it, or has changed ha=.
-        if vm.schedule().is_some() {
+        if vm.recovery.schedule().is_some() {
             tx.update_vm(vm.id, |_, vm| {
-                vm.recovery = None;
-                vm.explain_wait(&format!("node '{}' is lost; see 'blixard node recover'", node.name));
+                vm.recovery.record = None;
+                vm.power.explain_wait(&format!("node '{}' is lost; see 'blixard node recover'", node.name));
                 VmTransition::Observed
             });
         }
         return;
     }
-    let schedule = vm.next_schedule(node);
-    if vm.may_run_on(node.id) && !injected(Mutant::RecoveryUnfenced) {
+    let schedule = next_schedule(vm, node);
+    if vm.power.may_run_on(node.id) && !injected(Mutant::RecoveryUnfenced) {
         let reason = "it was started before ha=restore was set, so it has no fence and may still be running; make \
                       sure that the host is off, then use 'blixard node recover'";
         // Once only, so that the outcome of an admin's attempt stays visible.
-        if vm.schedule().is_none() {
+        if vm.recovery.schedule().is_none() {
             tx.update_vm(vm.id, |_, vm| show_obstacle(vm, node, Automatic { due_ms: None, ..schedule }, reason));
         }
         return;
     }
     let Some(due_ms) = schedule.due_ms else { return };
     if tx.cx.now.millis() < due_ms {
-        if vm.schedule() != Some(schedule) {
+        if vm.recovery.schedule() != Some(schedule) {
             tx.update_vm(vm.id, |tx, vm| show_wait(tx, vm, node, schedule, due_ms));
         }
         return;
@@ -73,24 +74,24 @@ fn step(tx: &mut Transaction<'_>, vm: &Vm, node: &Node) {
     }
 }
 
-fn show_wait(tx: &Transaction<'_>, vm: &mut Vm, node: &Node, schedule: Automatic, due_ms: u64) -> VmTransition {
+fn show_wait(tx: &Transaction<'_>, vm: &mut VmDraft, node: &Node, schedule: Automatic, due_ms: u64) -> VmTransition {
     let time = rfc3339(tx.state.clocks.wall().wall_ms(due_ms));
     let message = format!("unless node '{}' returns, ha=restore restores it from a backup at {time}", node.name);
-    vm.set_outcome(node, Outcome::Pending);
-    vm.set_schedule(schedule);
-    vm.explain_wait(&message);
+    vm.recovery.set_outcome(node, Outcome::Pending);
+    vm.recovery.set_schedule(schedule);
+    vm.power.explain_wait(&message);
     VmTransition::Changed(EventKind::trouble(&message))
 }
 
 /// Only the first obstacle raises an event, because the text of one may change with every VM that starts or stops.
-fn show_obstacle(vm: &mut Vm, node: &Node, schedule: Automatic, reason: &str) -> VmTransition {
-    let before = vm.recovery.clone();
+fn show_obstacle(vm: &mut VmDraft, node: &Node, schedule: Automatic, reason: &str) -> VmTransition {
+    let before = vm.recovery.record.clone();
     let had_failed = before.as_ref().is_some_and(|record| matches!(record.outcome, Outcome::Failed(_)));
     let event = vm.record_failure(node, reason);
-    vm.set_schedule(schedule);
+    vm.recovery.set_schedule(schedule);
     if !had_failed {
         VmTransition::Changed(event)
-    } else if vm.recovery != before {
+    } else if vm.recovery.record != before {
         VmTransition::Observed
     } else {
         VmTransition::Unchanged

@@ -110,7 +110,7 @@ pub(super) fn keep_disk(tx: &mut Transaction<'_>, vm: &Vm, disk: &Disk, stem: &s
     }
     let former = FormerDisk {
         vm: vm.id,
-        generation: vm.generation,
+        generation: vm.power.generation,
         volume: if let DiskKey::Named(id) = disk.key { Some(id) } else { None },
         created: disk.created,
         id: disk.id,

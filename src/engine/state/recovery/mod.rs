@@ -21,9 +21,11 @@ mod switch;
 
 pub use abandoned::AbandonedPeriod;
 pub use kept::{FormerDisk, Kept};
+pub use stranded::runs_after_recovery;
 
+use crate::backup::BackupRecord;
 use crate::support::keyword_enum::words;
-use crate::{Allocation, DiskId, DiskKey, NamedVolume, NodeId, State, Vm, VmId, VolumeId};
+use crate::{Allocation, DiskId, DiskKey, NamedVolume, NodeId, State, Vm, VmId, VmOperations, VolumeId};
 use blixard_text::attrs::quote;
 use blixard_text::comma_list;
 use serde::{Deserialize, Serialize};
@@ -186,20 +188,32 @@ impl RecoveryRecord {
 impl NamedVolume {
     /// A VM without a first disk has no backups.
     pub fn is_saved_with(&self, vm: &Vm) -> bool {
-        !self.settings.skips_backups && !vm.is_diskless()
+        !self.settings.skips_backups && !vm.spec.is_diskless()
     }
 }
 
-impl Vm {
+impl VmOperations {
     /// The node that restores this disk of the VM. None stands for its first disk.
     pub fn recovery_target_of(&self, volume: Option<VolumeId>) -> Option<NodeId> {
-        let recovery = self.operations.recovery()?;
+        let recovery = self.recovery()?;
         recovery.lost.contains(&volume).then_some(recovery.target)
     }
+}
 
+/// The part of a VM that says what it could be restored from, and what became of its last recovery.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecoveryState {
+    /// One for each plan that saves it.
+    pub backups: Vec<BackupRecord>,
+    pub record: Option<Arc<RecoveryRecord>>,
+    /// Oldest first.
+    pub abandoned: Vec<AbandonedPeriod>,
+}
+
+impl RecoveryState {
     /// True while it is being recovered, or `ha=restore` is about to do that.
     pub fn awaits_recovery(&self) -> bool {
-        self.recovery.as_ref().is_some_and(|record| record.outcome == Outcome::Pending)
+        self.record.as_ref().is_some_and(|record| record.outcome == Outcome::Pending)
     }
 }
 

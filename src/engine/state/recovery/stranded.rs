@@ -4,7 +4,7 @@ use super::Choices;
 use crate::scheduler::vm_placement::place_recovery;
 use crate::vm::device::PlugPhase;
 use crate::{
-    ActualState, Allocation, Contents, DesiredState, DiskKey, EventKind, NamedVolume, Node, NodeId, State, Vm,
+    ActualState, Allocation, Contents, DesiredState, DiskKey, EventKind, NamedVolume, Node, NodeId, Power, State, Vm,
 };
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ impl State {
     }
 
     pub(super) fn is_stranded(&self, vm: &Vm, lost: NodeId) -> bool {
-        vm.actual != ActualState::Deleting && (vm.may_run_on(lost) || !self.lost_disks(vm, lost).is_empty())
+        vm.power.actual != ActualState::Deleting && (vm.power.may_run_on(lost) || !self.lost_disks(vm, lost).is_empty())
     }
 
     /// The VMs that are on the node, or have a disk there.
@@ -57,7 +57,7 @@ impl State {
 
     /// The VM's volumes, without those that are being detached.
     fn staying_volumes<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a NamedVolume> {
-        let staying = vm.plugs.iter().filter(|plug| !matches!(plug.phase, PlugPhase::Removing { .. }));
+        let staying = vm.devices.plugs.iter().filter(|plug| !matches!(plug.phase, PlugPhase::Removing { .. }));
         staying.filter_map(|plug| self.volumes.get(plug.volume()?))
     }
 
@@ -81,16 +81,16 @@ impl State {
         }
         // A VM whose first disk has yet to leave the lost node has no process.
         let awaits_lost_disk = vm.operations.disk_move().is_some_and(|disk| disk.from == node);
-        if vm.is_active() && vm.node != Some(node) && !awaits_lost_disk {
-            return Err(Refusal::busy(format!("it is busy: it is {} on another node; stop it first", vm.actual)));
+        if vm.power.is_active() && vm.power.node != Some(node) && !awaits_lost_disk {
+            return Err(Refusal::busy(format!("it is busy: it is {} on another node; stop it first", vm.power.actual)));
         }
         let lost = self.lost_disks(vm, node);
         self.check_choices(vm, node, &lost, choices)?;
 
         // A first disk that has survived on a node keeps the VM there.
         let pinned = vm.disk_node().filter(|holder| vm.has_local_disk() && *holder != node);
-        let target = place_recovery(self, &vm.as_recovered(node), pinned, vm.runs_after_recovery())?;
-        let compute = if vm.runs_after_recovery() { vm.spec.size() } else { Allocation::default() };
+        let target = place_recovery(self, &vm.as_recovered(node), pinned, runs_after_recovery(vm))?;
+        let compute = if runs_after_recovery(vm) { vm.spec.size() } else { Allocation::default() };
         let disk_bytes = lost.iter().filter_map(|key| self.disk(*key)?.bytes).fold(0, u64::saturating_add);
         Ok((target, Allocation { disk_bytes, ..compute }))
     }
@@ -100,7 +100,7 @@ impl State {
             return Ok(());
         }
         let mut surviving = Vec::new();
-        if !vm.is_diskless() && !lost.contains(&DiskKey::Root(vm.id)) {
+        if !vm.spec.is_diskless() && !lost.contains(&DiskKey::Root(vm.id)) {
             surviving.push("its first disk".to_owned());
         }
         let mut unsaved = Vec::new();
@@ -145,28 +145,30 @@ impl NamedVolume {
 }
 
 impl Vm {
+    /// A stand-in for placement, without what a backup lacks.
+    fn as_recovered(&self, lost: NodeId) -> Vm {
+        let mut vm = self.clone();
+        vm.power.resume = None;
+        if vm.has_local_disk() && vm.disk_node() == Some(lost) {
+            vm.power.node = Some(lost);
+            vm.operations = Default::default();
+            vm.volume.snapshots.clear();
+            vm.volume.is_self_contained = true;
+            vm.power.run.hardware = None;
+        }
+        vm
+    }
+}
+
+impl Power {
     /// True if its guest may still be running on this lost node. The end of a lease has ended every fenced VM.
     pub fn may_run_on(&self, lost: NodeId) -> bool {
         self.is_active() && self.node == Some(lost)
     }
+}
 
-    /// A sleeper loses its saved memory, and could not wake without it.
-    pub fn runs_after_recovery(&self) -> bool {
-        let should_run = matches!(self.desired, DesiredState::Running | DesiredState::Paused);
-        should_run && !self.is_stopped() || self.is_in_sleep()
-    }
-
-    /// A stand-in for placement, without what a backup lacks.
-    fn as_recovered(&self, lost: NodeId) -> Vm {
-        let mut vm = self.clone();
-        vm.resume = None;
-        if vm.has_local_disk() && vm.disk_node() == Some(lost) {
-            vm.node = Some(lost);
-            vm.operations = Default::default();
-            vm.volume.snapshots.clear();
-            vm.volume.is_self_contained = true;
-            vm.run.hardware = None;
-        }
-        vm
-    }
+/// A sleeper loses its saved memory, and could not wake without it.
+pub fn runs_after_recovery(vm: &Vm) -> bool {
+    let should_run = matches!(vm.power.desired, DesiredState::Running | DesiredState::Paused);
+    should_run && !vm.power.is_stopped() || vm.is_in_sleep()
 }

@@ -1,6 +1,9 @@
 //! Capacity accounting: the resources allocated on each node, and waking the scheduler when some are freed.
 
+use crate::hostdev::usage::hostdev_claims;
 use crate::transaction::Transaction;
+use crate::vm::affinity::memberships;
+use crate::vm::allocations;
 use crate::volume::snapshot::Template;
 use crate::{ActualState, DesiredState, Job, Node, NodeId, ObjectKind, Scheduler, Vm};
 use blixard_util::mutants::{Mutant, injected};
@@ -102,7 +105,7 @@ fn quota_freed(tx: &mut Transaction<'_>, owner: &str) {
 
 /// Releases the VM's old resource allocation and records the new one.
 fn update_vm_allocation(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
-    let holds = |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(Vm::allocations).collect() };
+    let holds = |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(allocations).collect() };
     let (before, now) = (holds(old), holds(new));
     if before == now {
         return;
@@ -135,7 +138,7 @@ fn update_hostdev_claims(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option
     }
     // The files of hostdevs show their VMs, and the nodes bind the devices that VMs want.
     tx.cx.touch(ObjectKind::Hostdev);
-    if !old.into_iter().flat_map(Vm::hostdev_claims).eq(new.into_iter().flat_map(Vm::hostdev_claims)) {
+    if !old.into_iter().flat_map(hostdev_claims).eq(new.into_iter().flat_map(hostdev_claims)) {
         capacity_freed(tx);
     }
 }
@@ -147,7 +150,7 @@ pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Op
     }
     update_vm_allocation(tx, old, new);
     update_hostdev_claims(tx, old, new);
-    update_template_allocation(tx, old.and_then(Vm::template), new.and_then(Vm::template));
+    update_template_allocation(tx, old.and_then(|vm| vm.power.template()), new.and_then(|vm| vm.power.template()));
     if let Some(old) = old {
         let freed = old.usage().minus(new.filter(|new| new.owner == old.owner).map(Vm::usage).unwrap_or_default());
         if freed.cpus > 0 || freed.memory_bytes > 0 {
@@ -155,16 +158,18 @@ pub(crate) fn account_for_vm(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Op
         }
     }
     // A shared disk has no allocation on its node, but a drain waits for it to leave.
-    if old.is_some_and(|old| old.volume.shared_storage.is_some() && old.node != new.and_then(|new| new.node)) {
+    if old
+        .is_some_and(|old| old.volume.shared_storage.is_some() && old.power.node != new.and_then(|new| new.power.node))
+    {
         capacity_freed(tx);
     }
     // A drain waits for a VM that is paused or resuming.
-    let is_paused = |vm: &Vm| vm.actual == ActualState::Paused || vm.desired == DesiredState::Paused;
-    if tx.rules().drains_around_paused_vms() && old.is_some_and(|old| is_paused(old) || old.is_resuming()) {
+    let is_paused = |vm: &Vm| vm.power.actual == ActualState::Paused || vm.power.desired == DesiredState::Paused;
+    if tx.rules().drains_around_paused_vms() && old.is_some_and(|old| is_paused(old) || old.power.is_resuming()) {
         capacity_freed(tx);
     }
     // A change of its groups or its spec may make more nodes eligible for a waiting VM.
-    let has_same_groups = old.into_iter().flat_map(Vm::memberships).eq(new.into_iter().flat_map(Vm::memberships));
+    let has_same_groups = old.into_iter().flat_map(memberships).eq(new.into_iter().flat_map(memberships));
     if !has_same_groups || old.zip(new).is_some_and(|(old, new)| old.spec != new.spec) {
         capacity_freed(tx);
     }

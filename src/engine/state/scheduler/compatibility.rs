@@ -16,19 +16,19 @@ pub(super) fn boot_mismatch<'v>(state: &State, node: &Node, vm: &'v Vm) -> Optio
     if let Some(model) = vm.spec.cpu_model.as_ref().filter(|model| !cpu_models.contains(model)) {
         return Some(FilterReason::CpuModel(model));
     }
-    if let Some(resume) = &vm.resume {
+    if let Some(resume) = &vm.power.resume {
         return hardware_mismatch(node, &resume.memory.hardware).map(|_| FilterReason::SavedMemory);
     }
     // The pin is a file that moves with a root or shared disk. On its own node, an operator may have removed it.
-    let moves_pin =
-        (vm.boot.is_some() || vm.volume.shared_storage.is_some()) && vm.disk_node().is_some_and(|at| at != node.id);
-    let pinned = &vm.run.hardware.as_ref().filter(|_| moves_pin)?.machine_type;
+    let moves_pin = (vm.boot.image.is_some() || vm.volume.shared_storage.is_some())
+        && vm.disk_node().is_some_and(|at| at != node.id);
+    let pinned = &vm.power.run.hardware.as_ref().filter(|_| moves_pin)?.machine_type;
     (!machine_types.contains(pinned)).then_some(FilterReason::MachineType(pinned))
 }
 
 /// Why the running VM cannot continue on the node.
 pub(super) fn migration_mismatch<'v>(node: &Node, vm: &'v Vm) -> Option<FilterReason<'v>> {
-    hardware_mismatch(node, vm.run.hardware.as_ref()?)
+    hardware_mismatch(node, vm.power.run.hardware.as_ref()?)
 }
 
 impl Node {
@@ -66,7 +66,7 @@ pub(crate) fn check_live_features(state: &State, vm: &Vm, spec: &VmSpec) -> Resu
         Feature::Firewall => has_no_fallback(spec) && !has_no_fallback(&vm.spec),
         Feature::Tpm | Feature::SecureBoot => false,
     };
-    let nodes = vm.node.filter(|_| vm.is_active()).into_iter().chain(vm.migration_target());
+    let nodes = vm.power.node.filter(|_| vm.power.is_active()).into_iter().chain(vm.operations.migration_target());
     let lack =
         |node: &Node| Some(FilterReason::Feature(*node.platform.lacks.iter().find(is_new)?).describe(&node.name));
     let reason = nodes.filter_map(|id| state.nodes.get(id)).find_map(lack);

@@ -10,7 +10,7 @@ pub(super) fn hostdev_shortage<'v>(state: &State, node: NodeId, vm: &'v Vm) -> O
     if let Some(name) = vm.spec.hostdevs.iter().find(|name| state.hostdevs.selector(name, node).is_none()) {
         return Some(FilterReason::NoHostdev(name));
     }
-    vm.staying_hostdevs().find_map(|name| unavailability(state, vm, name, node))
+    vm.devices.staying_hostdevs().find_map(|name| unavailability(state, vm, name, node))
 }
 
 fn unavailability<'n>(state: &State, vm: &Vm, name: &'n str, node: NodeId) -> Option<FilterReason<'n>> {

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use super::parking::has_suitable_node;
 use super::reservation::is_holder_waiting;
 use crate::support::check::check_all;
+use crate::vm::allocations;
 use crate::{Allocation, JobId, JobState, NodeId, State};
 use imbl::OrdMap;
 
 pub(crate) fn check_scheduler(state: &State) -> Result<(), String> {
     let of_jobs = || state.jobs.iter().filter_map(|job| job.allocation());
-    let templates = BTreeSet::from_iter(state.vms.iter().filter_map(|vm| vm.template()));
+    let templates = BTreeSet::from_iter(state.vms.iter().filter_map(|vm| vm.power.template()));
     let of_templates = templates.into_iter().map(|template| (template.node, template.allocation()));
-    let all = state.vms.iter().flat_map(|vm| vm.allocations()).chain(of_jobs()).chain(of_templates);
+    let all = state.vms.iter().flat_map(|vm| allocations(vm)).chain(of_jobs()).chain(of_templates);
     let mut allocated: OrdMap<NodeId, Allocation> = OrdMap::new();
     // A job in a VM holds no resources of its own.
     for (node, held) in all.filter(|(_, held)| *held != Allocation::default()) {

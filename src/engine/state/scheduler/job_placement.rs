@@ -71,9 +71,9 @@ impl Job {
 impl Vm {
     /// True if the VM is running and its guest is ready, so that jobs can start in it.
     pub(super) fn accepts_jobs(&self) -> bool {
-        self.run.guest_ready
-            && !self.is_preparing_service()
-            && self.actual == ActualState::Running
+        self.power.run.guest_ready
+            && !self.power.is_preparing_service()
+            && self.power.actual == ActualState::Running
             && self.operations.migration().is_none()
     }
 }
@@ -217,7 +217,7 @@ fn blocking_reservation(state: &State, node: &Node, spec: &JobSpec) -> Option<Re
 /// True if the VM is on this node and can accept another job.
 fn vm_has_job_slot(state: &State, vm: VmId, node: NodeId) -> bool {
     let jobs = || state.jobs.on_node(node).filter(|job| job.spec.vm == Some(vm)).count();
-    state.vms.get(vm).is_some_and(|vm| vm.node == Some(node) && vm.accepts_jobs()) && jobs() < JOBS_PER_VM_MAX
+    state.vms.get(vm).is_some_and(|vm| vm.power.node == Some(node) && vm.accepts_jobs()) && jobs() < JOBS_PER_VM_MAX
 }
 
 pub(super) fn queue_limit_reason(state: &State, job: &Job) -> Option<String> {

@@ -1,6 +1,6 @@
 //! The first stage of a drain: live migration of every VM that allows it.
 
-use super::vm_placement::place_migration;
+use super::vm_placement::{is_placed_like, place_migration};
 use crate::operation::migration::apply::{DRAIN_FAILURES_MAX, check_migratable};
 use crate::transaction::Transaction;
 use crate::{Node, NodeId, State, Vm, VmTransition};
@@ -17,7 +17,7 @@ pub(super) fn start_migrations(tx: &mut Transaction<'_>, id: NodeId) {
         && let Some((vm, target)) = next_to_migrate(tx.state, id)
     {
         let (vm, target) = (vm.id, target.clone());
-        tx.update_vm(vm, |tx, vm| VmTransition::Changed(vm.begin_migration(&target, None, tx.cx.seq)));
+        tx.update_vm(vm, |tx, vm| VmTransition::Changed(vm.operations.begin_migration(&target, None, tx.cx.seq)));
     }
 }
 
@@ -28,13 +28,16 @@ pub(super) fn has_migrations_left(state: &State, id: NodeId) -> bool {
 
 fn next_to_migrate(state: &State, id: NodeId) -> Option<(&Vm, &Node)> {
     let is_candidate = |vm: &&Vm| {
-        vm.run.hardware.is_some()
-            && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX
+        vm.power.run.hardware.is_some()
+            && vm.power.retries.failed_targets.len() < DRAIN_FAILURES_MAX
             && check_migratable(state, vm).is_ok()
     };
     let mut no_fit: Vec<&Vm> = Vec::new();
     for vm in state.vms.on_node(id).map(|vm| &**vm).filter(is_candidate) {
-        if no_fit.iter().any(|other| other.is_placed_like(vm) && other.run.started_spec == vm.run.started_spec) {
+        if no_fit
+            .iter()
+            .any(|other| is_placed_like(other, vm) && other.power.run.started_spec == vm.power.run.started_spec)
+        {
             continue;
         }
         match place_migration(state, vm, None) {

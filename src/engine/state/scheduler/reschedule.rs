@@ -11,7 +11,7 @@ use super::capacity::capacity_freed;
 use super::compatibility::is_limited_by_features;
 use super::live_drain::{has_migrations_left, start_migrations};
 use super::reservation::{lacks_only_capacity, may_reserve_for_vms, reserve_for_vms};
-use super::vm_placement::{VmPlacement, place};
+use super::vm_placement::{VmPlacement, is_placed_like, place};
 use crate::node::apply::{change_node, remove_node};
 use crate::operation::Relocation;
 use crate::operation::admit::holder;
@@ -19,8 +19,8 @@ use crate::transaction::Transaction;
 use crate::vm::{WaitKey, ids};
 use crate::volume::named::settle::settle_volumes_on;
 use crate::{
-    ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Reply, State, Vm, VmId,
-    VmTransition, Work,
+    ActualState, DesiredState, EventKind, Node, NodeId, NodeScheduleState, OperationKind, Power, Reply, State, Vm,
+    VmDraft, VmId, VmTransition, Work,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -49,20 +49,7 @@ pub(crate) struct WaitingScan {
     pub(super) next_reservation_search_ms: u64,
 }
 
-impl Vm {
-    /// True if a drain must find the VM a new node. A stopped VM without a disk needs none.
-    fn needs_new_node(&self) -> bool {
-        self.may_move() || self.is_stopped() && !self.is_diskless() && !self.volume.is_missing()
-    }
-
-    /// Stops the VM in order to start it on the target, where capacity is reserved.
-    pub(super) fn move_to(&mut self, relocation: Relocation, node_name: &str) -> EventKind {
-        self.actual = ActualState::Stopping;
-        self.run.stop_grace_ms = self.spec.grace_ms;
-        self.operations.begin(Work::Relocate(relocation));
-        EventKind::Moving(node_name.into())
-    }
-
+impl Power {
     /// Unassigns a stopped VM from a draining node.
     pub(super) fn unassign(&mut self) -> EventKind {
         self.node = None;
@@ -70,6 +57,19 @@ impl Vm {
             Some("it was unassigned because its node was drained; its next start chooses another node".into());
         EventKind::Unassigned
     }
+}
+
+/// True if a drain must find the VM a new node. A stopped VM without a disk needs none.
+fn needs_new_node(vm: &Vm) -> bool {
+    vm.power.may_move() || vm.power.is_stopped() && !vm.spec.is_diskless() && !vm.volume.is_missing()
+}
+
+/// Stops the VM in order to start it on the target, where capacity is reserved.
+pub(super) fn move_to(vm: &mut VmDraft, relocation: Relocation, node_name: &str) -> EventKind {
+    vm.power.actual = ActualState::Stopping;
+    vm.power.run.stop_grace_ms = vm.spec.grace_ms;
+    vm.operations.begin(Work::Relocate(relocation));
+    EventKind::Moving(node_name.into())
 }
 
 /// Processes the consequences of the entry's commands for VMs.
@@ -128,8 +128,13 @@ fn place_waiting(tx: &mut Transaction<'_>) -> Vec<Arc<Vm>> {
         if can_reserve && unplaced.len() < RESERVATION_CANDIDATES_MAX && lacks_only_capacity(tx.state, &vm) {
             unplaced.push(vm.clone());
         }
-        let is_special = vm.has_volumes() || !vm.spec.hostdevs.is_empty() || is_limited_by_features(tx.state, &vm);
-        if vm.is_diskless() && vm.spec.constraints == Default::default() && vm.spec.cpu_model.is_none() && !is_special {
+        let is_special =
+            vm.devices.has_volumes() || !vm.spec.hostdevs.is_empty() || is_limited_by_features(tx.state, &vm);
+        if vm.spec.is_diskless()
+            && vm.spec.constraints == Default::default()
+            && vm.spec.cpu_model.is_none()
+            && !is_special
+        {
             no_fit = Some(vm);
         }
     }
@@ -164,11 +169,11 @@ fn advance_drain(
             let node_name = tx.state.nodes.get(placed.node).map(|node| node.name.clone()).unwrap_or_default();
             tx.state.nodes.set_moving_vm(id, Some(vm.id));
             tx.update_vm(vm.id, |tx, vm| {
-                if !vm.may_move() {
+                if !vm.power.may_move() {
                     return VmTransition::Changed(vm.move_stopped_to(placed.node, &node_name, tx.cx.seq));
                 }
                 let size = tx.rules().admits_relocation_size().then(|| vm.spec.size());
-                VmTransition::Changed(vm.move_to(Relocation { target: placed.node, size }, &node_name))
+                VmTransition::Changed(move_to(vm, Relocation { target: placed.node, size }, &node_name))
             });
             return Ok(false);
         }
@@ -185,11 +190,11 @@ fn advance_drain(
 /// that is down or a disk that cannot be copied.
 fn is_move_over(tx: &Transaction<'_>, moving: VmId, from: NodeId) -> bool {
     let is_live = |id: NodeId| tx.state.nodes.get(id).is_some_and(Node::is_live);
-    tx.state.vms.get(moving).is_none_or(|vm| match vm.actual {
+    tx.state.vms.get(moving).is_none_or(|vm| match vm.power.actual {
         ActualState::Stopping => false,
         _ if vm.operations.disk_copy_error().is_some() => true,
-        _ if vm.actual == ActualState::Starting || vm.operations.disk_move().is_some() => {
-            vm.node.is_none_or(|node| node == from || !is_live(node))
+        _ if vm.power.actual == ActualState::Starting || vm.operations.disk_move().is_some() => {
+            vm.power.node.is_none_or(|node| node == from || !is_live(node))
         }
         _ => true,
     })
@@ -201,9 +206,9 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
         |vm: &Vm| tx.state.nodes.get(id).is_some_and(|node| vm.spec.constraints.node.as_ref() == Some(&node.name));
     let mut no_fit: Vec<&Arc<Vm>> = Vec::new();
     let is_stalled = tx.state.vms.stalled_disk_copy(id).is_some();
-    let is_movable = |vm: &&Arc<Vm>| vm.needs_new_node() && !stays(vm) && !(vm.has_local_disk() && is_stalled);
+    let is_movable = |vm: &&Arc<Vm>| needs_new_node(vm) && !stays(vm) && !(vm.has_local_disk() && is_stalled);
     for vm in tx.state.vms.on_node(id).filter(is_movable).filter(|vm| obstacle(tx.state, vm).is_none()) {
-        if no_fit.iter().any(|other| other.is_placed_like(vm)) {
+        if no_fit.iter().any(|other| is_placed_like(other, vm)) {
             continue;
         }
         match place_elsewhere(tx.state, vm, id) {
@@ -215,18 +220,18 @@ fn next_to_move(tx: &Transaction<'_>, id: NodeId) -> Result<(Arc<Vm>, VmPlacemen
     if !may_reserve_for_vms(tx.state) {
         return Err(Vec::new());
     }
-    let lack_capacity = no_fit.into_iter().filter(|vm| vm.may_move() && lacks_only_capacity(tx.state, vm));
+    let lack_capacity = no_fit.into_iter().filter(|vm| vm.power.may_move() && lacks_only_capacity(tx.state, vm));
     Err(lack_capacity.take(RESERVATION_CANDIDATES_MAX).cloned().collect())
 }
 
 /// Why a drain may not stop or move the VM now.
 fn obstacle(state: &State, vm: &Vm) -> Option<String> {
-    let is_paused =
-        vm.actual == ActualState::Paused || (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Paused);
+    let is_paused = vm.power.actual == ActualState::Paused
+        || (vm.power.actual, vm.power.desired) == (ActualState::Running, DesiredState::Paused);
     if is_paused && state.rules().drains_around_paused_vms() {
         return Some("it is paused, and a restart would lose its memory; resume or stop it".to_owned());
     }
-    if vm.is_resuming() {
+    if vm.power.is_resuming() {
         return Some("it is loading its saved memory".to_owned());
     }
     holder(state, vm, OperationKind::Relocate)
@@ -234,7 +239,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
 
 /// Gives stopped VMs with a shared disk another node. Nothing is copied, so they need not go one at a time.
 fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
-    let is_idle = |vm: &&Arc<Vm>| vm.volume.shared_storage.is_some() && vm.is_stopped();
+    let is_idle = |vm: &&Arc<Vm>| vm.volume.shared_storage.is_some() && vm.power.is_stopped();
     for vm in ids(tx.state.vms.on_node(id).filter(is_idle).take(VM_BATCH_MAX)) {
         tx.update_vm(vm, |tx, vm| {
             let Ok(placed) = place_elsewhere(tx.state, vm, id) else { return VmTransition::Unchanged };
@@ -246,11 +251,12 @@ fn hand_over_shared_disks(tx: &mut Transaction<'_>, id: NodeId) {
 
 /// Unassigns stopped VMs that have no disk on this node. Returns true if there may be more.
 fn unassign_stopped_vms(tx: &mut Transaction<'_>, id: NodeId) -> bool {
-    let is_unassignable =
-        |vm: &&Arc<Vm>| (vm.is_diskless() || vm.volume.is_missing()) && vm.is_stopped() && vm.operations.is_empty();
+    let is_unassignable = |vm: &&Arc<Vm>| {
+        (vm.spec.is_diskless() || vm.volume.is_missing()) && vm.power.is_stopped() && vm.operations.is_empty()
+    };
     let stopped = ids(tx.state.vms.on_node(id).filter(is_unassignable).take(VM_BATCH_MAX));
     for vm in &stopped {
-        tx.update_vm(*vm, |_, vm| VmTransition::Changed(vm.unassign()));
+        tx.update_vm(*vm, |_, vm| VmTransition::Changed(vm.power.unassign()));
     }
     stopped.len() == VM_BATCH_MAX
 }
@@ -285,7 +291,7 @@ fn finish_drain(tx: &mut Transaction<'_>, id: NodeId) -> Result<(), Refusal> {
 /// its disk fits.
 fn place_elsewhere(state: &State, vm: &Vm, from: NodeId) -> Result<VmPlacement, Refusal> {
     let placed = place(state, vm, Some(from));
-    if vm.is_stopped() { placed.or_else(|_nowhere| place(state, &vm.as_disk_only(), Some(from))) } else { placed }
+    if vm.power.is_stopped() { placed.or_else(|_nowhere| place(state, &vm.as_disk_only(), Some(from))) } else { placed }
 }
 
 impl State {
@@ -296,7 +302,7 @@ impl State {
             return Vec::new();
         }
         let mut vms = Vec::new();
-        for vm in self.vms.on_node(node.id).filter(|vm| vm.may_move() && vm.hostdevs().next().is_some()) {
+        for vm in self.vms.on_node(node.id).filter(|vm| vm.power.may_move() && vm.hostdevs().next().is_some()) {
             let placed = match obstacle(self, vm) {
                 Some(reason) => Err(reason),
                 None => place_elsewhere(self, vm, node.id).map_err(|refusal| refusal.message),
@@ -316,9 +322,9 @@ impl State {
         let stalled = self.vms.stalled_disk_copy(node.id);
         let blocker = |vm: &Arc<Vm>| match place_elsewhere(self, vm, node.id) {
             _ if obstacle(self, vm).is_some() => obstacle(self, vm).map(|reason| (vm.id, reason)),
-            Ok(_) if vm.has_local_disk() && vm.needs_new_node() => stalled
+            Ok(_) if vm.has_local_disk() && needs_new_node(vm) => stalled
                 .map(|stalled| (vm.id, format!("waiting for the disk of vm {stalled}, which cannot be copied yet"))),
-            Err(refusal) if vm.needs_new_node() => Some((vm.id, refusal.message)),
+            Err(refusal) if needs_new_node(vm) => Some((vm.id, refusal.message)),
             _ => None,
         };
         node_vms.take(VM_BATCH_MAX).filter_map(blocker).take(DRAIN_BLOCKERS_MAX).collect()

@@ -152,7 +152,7 @@ fn release_timelines(state: &State) -> Vec<(&Node, ReleaseTimeline)> {
 fn may_move_to(state: &State, node: &Node, vm: &Vm) -> bool {
     let disk_allows =
         !vm.has_local_disk() || vm.disk_node().is_none_or(|at| at == node.id || state.nodes.is_evacuating_disks(at));
-    disk_allows && (vm.node != Some(node.id) || vm.actual == ActualState::Waiting)
+    disk_allows && (vm.power.node != Some(node.id) || vm.power.actual == ActualState::Waiting)
 }
 
 /// True if only memory or CPUs keep the VM off this node.
@@ -164,11 +164,11 @@ fn lacks_only_capacity_on(state: &State, node: &Node, vm: &Vm) -> bool {
 /// True if the VM will be started or moved as soon as there is capacity.
 fn awaits_capacity(state: &State, vm: &Vm) -> bool {
     let is_drained = || {
-        vm.node.is_some_and(|node| state.nodes.is_draining(node))
-            && vm.may_move()
+        vm.power.node.is_some_and(|node| state.nodes.is_draining(node))
+            && vm.power.may_move()
             && vm.operations.migration().is_none()
     };
-    vm.actual == ActualState::Waiting || is_drained()
+    vm.power.actual == ActualState::Waiting || is_drained()
 }
 
 /// True if the reservation can still lead to its holder starting.

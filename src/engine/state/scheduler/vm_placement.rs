@@ -8,9 +8,11 @@ use super::capacity::free_capacity_given;
 use super::compatibility::{boot_mismatch, migration_mismatch};
 use super::filter_reason::{FilterReason, ReservationHolder};
 use super::hostdevs::hostdev_shortage;
+use crate::hostdev::usage::hostdev_obstacle;
 use crate::node::{NO_HYPERVISOR, Unschedulable};
-use crate::rules::RULES_DISK_IMAGES;
+use crate::operation::migration::as_running;
 use crate::vm::affinity::AffinityGroup;
+use crate::vm::allocations;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::named::placement::{bytes_to_bring, free_local_bytes, volume_bytes_on};
 use crate::{ActualState, Allocation, HealthState, Node, NodeId, NodePart, PlacementPolicy, State, Vm};
@@ -42,7 +44,7 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
     let of = |id: Option<NodeId>| eligible.iter().find(|node| Some(node.id) == id);
     let is_fit =
         |node: &&&Node| !state.rules().avoids_unfit_nodes() || unfitness(state, node, vm) <= unfitness(state, best, vm);
-    let preferred = of(vm.operations.reserved()).or_else(|| of(vm.node).filter(is_fit));
+    let preferred = of(vm.operations.reserved()).or_else(|| of(vm.power.node).filter(is_fit));
     let node = preferred.map_or(best.id, |node| node.id);
     let reason = match (pinned, &vm.spec.constraints.node, preferred) {
         (Some(_), ..) => "its disk is there".to_owned(),
@@ -61,13 +63,15 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
 /// # Errors
 /// ENOSPC, with the reason for each node.
 pub(crate) fn place_migration<'s>(state: &'s State, vm: &Vm, wanted: Option<&Node>) -> Result<&'s Node, Refusal> {
-    let is_candidate = |node: &&Node| vm.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
-    Ok(rank(state, &vm.as_running(), state.nodes.iter().filter(is_candidate), false, migration_filter_reason)?.best)
+    let is_candidate =
+        |node: &&Node| vm.power.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
+    Ok(rank(state, &as_running(vm), state.nodes.iter().filter(is_candidate), false, migration_filter_reason)?.best)
 }
 
 /// Like [`place_migration`], for a stopped VM. It goes where it could start, or failing that, where its disk fits.
 pub(crate) fn place_stopped<'s>(state: &'s State, vm: &Vm, wanted: Option<&Node>) -> Result<&'s Node, Refusal> {
-    let is_candidate = |node: &&Node| vm.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
+    let is_candidate =
+        |node: &&Node| vm.power.node != Some(node.id) && wanted.is_none_or(|wanted| wanted.id == node.id);
     let best = |vm: &Vm| Ok(rank(state, vm, state.nodes.iter().filter(is_candidate), false, vm_filter_reason)?.best);
     best(vm).or_else(|_nowhere: Refusal| best(&vm.as_disk_only()))
 }
@@ -125,7 +129,7 @@ fn rank<'s>(
 fn unfitness(state: &State, node: &Node, vm: &Vm) -> (usize, Option<HealthState>) {
     let problem =
         node.problems.iter().find(|problem| problem.part == NodePart::Disk && state.rules().avoids_unfit_nodes());
-    (vm.retries.failures_on(node.id), problem.map(|problem| problem.state))
+    (vm.power.retries.failures_on(node.id), problem.map(|problem| problem.state))
 }
 
 /// Checks that a VM's next generation can start on its current node.
@@ -134,16 +138,17 @@ fn unfitness(state: &State, node: &Node, vm: &Vm) -> (usize, Option<HealthState>
 /// ENOSPC if the node is down or lost, or cannot fit the VM's current spec.
 pub(crate) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
     let gone = || Refusal::fault(format!("vm {} is active but has no node", vm.id));
-    let node = vm.node.and_then(|id| state.nodes.get(id)).ok_or_else(gone)?;
+    let node = vm.power.node.and_then(|id| state.nodes.get(id)).ok_or_else(gone)?;
     let unschedulable = node
         .check_schedulable()
         .err()
         .filter(|unschedulable| !matches!(unschedulable, Unschedulable::Schedule(_)))
         .map(FilterReason::Unschedulable);
     match unschedulable.or_else(|| vm_shortage(state, node, vm, Allocation::default())) {
-        None => {
-            Ok(VmPlacement { node: node.id, reason: vm.placement_reason.as_deref().unwrap_or_default().to_owned() })
-        }
+        None => Ok(VmPlacement {
+            node: node.id,
+            reason: vm.power.placement_reason.as_deref().unwrap_or_default().to_owned(),
+        }),
         Some(filter_reason) => Err(no_capacity_error(vm, &[(node, filter_reason)], 1, vm.has_local_disk())),
     }
 }
@@ -219,9 +224,9 @@ pub(super) fn vm_shortage<'v>(
     }
     // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
     let needs_space = if vm.has_local_disk() {
-        vm.node != Some(node.id) && vm.disk_node() != Some(node.id)
+        vm.power.node != Some(node.id) && vm.disk_node() != Some(node.id)
     } else {
-        vm.node.is_none()
+        vm.power.node.is_none()
     };
     if needs_space && disk_bytes < requested_disk {
         return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
@@ -244,12 +249,14 @@ pub(crate) fn spare_memory(state: &State, node: NodeId, vm: &Vm) -> u64 {
 /// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
 /// own allocation counts as free.
 fn free_for_vm(state: &State, node: &Node, vm: &Vm, released: Allocation) -> (u64, u64, u64) {
-    let own = vm.allocations().filter(|(id, _)| *id == node.id).fold(released, |sum, (_, own)| sum.plus(own));
+    let own = allocations(vm).filter(|(id, _)| *id == node.id).fold(released, |sum, (_, own)| sum.plus(own));
     let (bytes, cpus, disk_bytes) = free_capacity_given(node, state.scheduler.allocated(node.id).minus(own));
     // A VM that was placed before the overhead counted must be able to restart where it is.
-    let overhead = if vm.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
+    let overhead = if vm.power.node == Some(node.id) { 0 } else { mapping_overhead(state, node) };
     let disk_bytes = match &vm.volume.shared_storage {
-        Some(storage) => state.free_shared_bytes(node, storage, vm.node.and(vm.spec.disk_bytes).unwrap_or_default()),
+        Some(storage) => {
+            state.free_shared_bytes(node, storage, vm.power.node.and(vm.spec.disk_bytes).unwrap_or_default())
+        }
         None if !state.rules().counts_volume_space() => disk_bytes,
         None => disk_bytes
             .saturating_sub(state.vms.snapshot_bytes_on(node.id))
@@ -289,7 +296,8 @@ pub(crate) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> 
         )));
     }
     // A new disk is not checked here, because it is created on a node that has space.
-    let node = vm.node.and_then(|id| state.nodes.get(id)).filter(|_| !vm.is_diskless() && requested > current);
+    let node =
+        vm.power.node.and_then(|id| state.nodes.get(id)).filter(|_| !vm.spec.is_diskless() && requested > current);
     let remaining = |node: &Node| free_for_vm(state, node, vm, Allocation::default()).2;
     match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
         Some((node, remaining)) => {
@@ -316,22 +324,21 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
     Refusal::no_space(format!("no capacity: {}{pinned}", clauses.join("; ")))
 }
 
-impl Vm {
-    /// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
-    pub(super) fn is_placed_like(&self, other: &Vm) -> bool {
-        (&self.owner, &self.spec, self.is_stopped()) == (&other.owner, &other.spec, other.is_stopped())
-            && self.plugs == other.plugs
-            && self.resume == other.resume
-            && (&self.run.hardware, &self.volume.shared_storage) == (&other.run.hardware, &other.volume.shared_storage)
-    }
+/// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
+pub(super) fn is_placed_like(vm: &Vm, other: &Vm) -> bool {
+    (&vm.owner, &vm.spec, vm.power.is_stopped()) == (&other.owner, &other.spec, other.power.is_stopped())
+        && vm.devices.plugs == other.devices.plugs
+        && vm.power.resume == other.power.resume
+        && (&vm.power.run.hardware, &vm.volume.shared_storage)
+            == (&other.power.run.hardware, &other.volume.shared_storage)
 }
 
 impl State {
     /// Explains the VM's current placement, followed by one line for each candidate node.
     pub fn explain_vm(&self, vm: &Vm) -> String {
         let mut text = String::new();
-        let at = vm.node.and_then(|id| self.nodes.get(id)).map_or("nowhere", |node| &node.name);
-        let _ = writeln!(text, "{at}: {}", vm.placement_reason.as_deref().unwrap_or("it was never started"));
+        let at = vm.power.node.and_then(|id| self.nodes.get(id)).map_or("nowhere", |node| &node.name);
+        let _ = writeln!(text, "{at}: {}", vm.power.placement_reason.as_deref().unwrap_or("it was never started"));
         if let Some(node) = self.scheduler.reserved_node(ReservationHolder::Vm(vm.id)).and_then(|id| self.nodes.get(id))
         {
             let _ = writeln!(text, "    {} reserves freed capacity for it", node.name);
@@ -352,11 +359,14 @@ impl State {
             }
             (None, None) => {}
         }
-        if let Some(reason) = vm.hostdev_obstacle() {
+        if let Some(reason) = hostdev_obstacle(vm) {
             let _ = writeln!(text, "    no live migration: {reason}");
-        } else if vm.actual == ActualState::Running && vm.run.hardware.is_some() && vm.spec.constraints.node.is_none() {
-            let running = vm.as_running();
-            for node in self.nodes.iter().filter(|node| vm.node != Some(node.id)) {
+        } else if vm.power.actual == ActualState::Running
+            && vm.power.run.hardware.is_some()
+            && vm.spec.constraints.node.is_none()
+        {
+            let running = as_running(vm);
+            for node in self.nodes.iter().filter(|node| vm.power.node != Some(node.id)) {
                 let line = migration_filter_reason(self, node, &running)
                     .map_or_else(|| format!("{} is eligible", node.name), |reason| reason.describe(&node.name));
                 let _ = writeln!(text, "    live migration: {line}");
@@ -370,6 +380,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::format::stored::StoredState;
+    use crate::rules::RULES_DISK_IMAGES;
     use crate::{Constraints, Image, ImageId, NodeScheduleState, OvercommitRatios, VmId, VmSpec};
     use blixard_util::clock::HybridTime;
     use imbl::OrdMap;
@@ -477,7 +488,8 @@ mod tests {
         let full = chosen_node(&limited(Some(4)), &requested(2)).unwrap_err();
         assert_eq!(full, "no capacity: it needs 2 virtual CPUs, and n1 has 1 left");
         let run = crate::vm::Run { allocated_bytes: GIB, allocated_cpus: 1, ..Default::default() };
-        let own = Vm { node: Some(NodeId(1)), run, ..requested(2) };
+        let mut own = requested(2);
+        (own.power.node, own.power.run) = (Some(NodeId(1)), run);
         assert_eq!(chosen_node(&limited(Some(4)), &own), Ok(1), "its own allocation counts as free");
         // A node with less memory and a free vCPU wins over one with no free vCPU.
         let two = map_nodes(nodes(&[(true, 64, 4), (true, 8, 0)]), |node| node.vcpus_max = Some(4));
@@ -511,7 +523,11 @@ mod tests {
     #[test]
     fn only_a_disk_pins_a_vm_to_its_node() {
         let state = nodes(&[(true, 4, 3), (true, 64, 0), (false, 4, 0)]);
-        let there = |node, gib| Vm { node: Some(NodeId(node)), ..vm(gib) };
+        let there = |node, gib| {
+            let mut vm = vm(gib);
+            vm.power.node = Some(NodeId(node));
+            vm
+        };
         let pinned = |node, gib| with_spec(there(node, gib), |spec| spec.disk_bytes = Some(1 << 20));
         assert_eq!(chosen_node(&state, &there(1, 1)), Ok(1), "it stays on its previous node if it fits");
         assert_eq!(chosen_node(&state, &there(1, 2)), Ok(2));

@@ -147,7 +147,7 @@ fn check_unused(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
 
 /// It would fail at its next start, which may be a failover.
 fn check_no_vm_needs(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
-    for vm in tx.state.vms.iter().filter(|vm| vm.actual != ActualState::Deleting) {
+    for vm in tx.state.vms.iter().filter(|vm| vm.power.actual != ActualState::Deleting) {
         if vm.spec.service.secrets.iter().any(|secret| secret.name == name)
             && tx.state.secret_for(&vm.owner, name).is_ok()
         {

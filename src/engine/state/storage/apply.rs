@@ -120,10 +120,10 @@ fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal
     if storage.health(tx.state) != HealthState::Unhealthy {
         return busy("some node can still use it");
     }
-    let is_on_it = |vm: &Vm| !vm.is_diskless() && vm.volume.shared_storage == id;
+    let is_on_it = |vm: &Vm| !vm.spec.is_diskless() && vm.volume.shared_storage == id;
     let volumes = Vec::from_iter(tx.state.volumes.iter().filter(|volume| volume.shared_storage == id).cloned());
     let is_user = |vm: &Vm| is_on_it(vm) || volumes.iter().any(|volume| volume.vm == Some(vm.id));
-    if let Some(vm) = tx.state.vms.iter().find(|vm| vm.is_active() && is_user(vm)) {
+    if let Some(vm) = tx.state.vms.iter().find(|vm| vm.power.is_active() && is_user(vm)) {
         return busy(&format!("{} uses it; kill that first", vm.display_name()));
     }
     let cause = format!("storage '{}' was forgotten", storage.name);
@@ -134,10 +134,10 @@ fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal
     for id in tx.state.vms.ids_where(is_on_it) {
         tx.update_vm(id, |tx, vm| {
             vm.abandon_operations(&cause);
-            if vm.actual == ActualState::Deleting {
+            if vm.power.actual == ActualState::Deleting {
                 return VmTransition::Remove;
             }
-            vm.mark_missing(vm.actual == ActualState::Defined, tx.moment());
+            vm.mark_missing(vm.power.actual == ActualState::Defined, tx.moment());
             VmTransition::Changed(EventKind::trouble(&cause))
         });
     }
@@ -147,7 +147,7 @@ fn forget(tx: &mut Transaction<'_>, storage: &CephStorage) -> Result<(), Refusal
 fn has_only_missing_disks(state: &State, storage: &CephStorage) -> bool {
     let id = Some(storage.id());
     state.vms.iter().all(|vm| {
-        (vm.is_diskless() || vm.volume.shared_storage != id || vm.volume.is_missing())
+        (vm.spec.is_diskless() || vm.volume.shared_storage != id || vm.volume.is_missing())
             && vm.operations.storage_move().is_none()
     }) && state.volumes.iter().all(|volume| volume.shared_storage != id || volume.contents.search().is_some())
 }

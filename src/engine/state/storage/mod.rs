@@ -126,7 +126,7 @@ impl State {
     /// The size of each disk and volume on a storage, with its snapshots.
     pub fn disks_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = u64> {
         let is_here = move |id: &Option<Arc<str>>| name_of(id.as_deref()) == name;
-        let vms = self.vms.iter().filter(move |vm| !vm.is_diskless() && is_here(&vm.volume.shared_storage));
+        let vms = self.vms.iter().filter(move |vm| !vm.spec.is_diskless() && is_here(&vm.volume.shared_storage));
         let volumes = self.volumes.iter().filter(move |volume| is_here(&volume.shared_storage));
         vms.map(|vm| vm.volume_bytes()).chain(volumes.map(|volume| volume.space_bytes()))
     }
@@ -135,8 +135,9 @@ impl State {
     pub(crate) fn check_pools_usable(&self, vm: &Vm) -> Result<(), Refusal> {
         let ids = self.volumes.attached_to(vm).map(|volume| &volume.shared_storage).chain([&vm.volume.shared_storage]);
         let mut pools = ids.flatten().filter_map(|id| self.storages.with_id(id));
-        let problem = pools
-            .find_map(|pool| Some(format!("storage '{}' cannot be used: {}", pool.name, pool.problem_on(vm.node?)?)));
+        let problem = pools.find_map(|pool| {
+            Some(format!("storage '{}' cannot be used: {}", pool.name, pool.problem_on(vm.power.node?)?))
+        });
         problem.map_or(Ok(()), |problem| Err(Refusal::fault(problem)))
     }
 

@@ -130,11 +130,13 @@ impl State {
 impl Vm {
     /// CPUs and memory count while it runs or will start automatically, so that such a start needs no further quota.
     pub(crate) fn usage(&self) -> Usage {
-        match self.actual {
+        match self.power.actual {
             // The deletion may wait for a node that is down.
             ActualState::Deleting => Usage::default(),
             ActualState::Waiting => self.running_usage(),
-            _ if self.is_active() || self.retries.due_ms.is_some() || self.sleeps_reserved() => self.running_usage(),
+            _ if self.power.is_active() || self.power.retries.due_ms.is_some() || self.sleeps_reserved() => {
+                self.running_usage()
+            }
             _ => Usage { cpus: 0, memory_bytes: 0, ..self.running_usage() },
         }
     }
@@ -145,8 +147,8 @@ impl Vm {
         let size = self.size_at_start();
         Usage {
             vms: 1,
-            cpus: size.cpus.max(self.spec.cpus.max(self.run.allocated_cpus).into()),
-            memory_bytes: size.memory_bytes.max(self.spec.memory_bytes).max(self.run.allocated_bytes),
+            cpus: size.cpus.max(self.spec.cpus.max(self.power.run.allocated_cpus).into()),
+            memory_bytes: size.memory_bytes.max(self.spec.memory_bytes).max(self.power.run.allocated_bytes),
             disk_bytes: self.spec.disk_bytes.unwrap_or_default().saturating_add(self.volume.snapshot_bytes()),
             ..Usage::default()
         }

@@ -29,25 +29,23 @@ impl AffinityGroup {
     }
 }
 
-impl Vm {
-    /// True if another VM with its `anti-affinity=` runs on the node that this one runs on or is tied to.
-    pub fn breaks_anti_affinity(&self, state: &State) -> bool {
-        let Some((group, node)) = AffinityGroup::apart(self).zip(self.node) else { return false };
-        let is_there = self.is_active() || self.pinned_node(state) == Some(node);
-        is_there && state.vms.other_members_on(&group, node, self) > 0
-    }
+/// True if another VM with its `anti-affinity=` runs on the node that this one runs on or is tied to.
+pub fn breaks_anti_affinity(vm: &Vm, state: &State) -> bool {
+    let Some((group, node)) = AffinityGroup::apart(vm).zip(vm.power.node) else { return false };
+    let is_there = vm.power.is_active() || vm.pinned_node(state) == Some(node);
+    is_there && state.vms.other_members_on(&group, node, vm) > 0
+}
 
-    /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
-    /// reservation.
-    pub(super) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let here = self.node.filter(|_| self.run.allocated_bytes > 0);
-        let recovery = self.operations.recovery().filter(|recovery| recovery.reserved.memory_bytes > 0);
-        let recovering = recovery.map(|recovery| recovery.target);
-        here.into_iter().chain(self.operations.reserved()).chain(self.migration_target()).chain(recovering)
-    }
+/// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
+/// reservation.
+pub(super) fn group_nodes(vm: &Vm) -> impl Iterator<Item = NodeId> {
+    let here = vm.power.node.filter(|_| vm.power.run.allocated_bytes > 0);
+    let recovery = vm.operations.recovery().filter(|recovery| recovery.reserved.memory_bytes > 0);
+    let recovering = recovery.map(|recovery| recovery.target);
+    here.into_iter().chain(vm.operations.reserved()).chain(vm.operations.migration_target()).chain(recovering)
+}
 
-    /// Each of its groups, with each node on which it counts as a member.
-    pub(crate) fn memberships(&self) -> impl Iterator<Item = (AffinityGroup, NodeId)> {
-        self.group_nodes().flat_map(|node| AffinityGroup::of(self).map(move |group| (group, node)))
-    }
+/// Each of its groups, with each node on which it counts as a member.
+pub(crate) fn memberships(vm: &Vm) -> impl Iterator<Item = (AffinityGroup, NodeId)> {
+    group_nodes(vm).flat_map(|node| AffinityGroup::of(vm).map(move |group| (group, node)))
 }

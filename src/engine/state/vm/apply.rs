@@ -1,6 +1,7 @@
 //! Applies the verbs and reports of VMs.
 
 use super::change::{change_address, check_quota, set_vm};
+use super::node_failure::is_disk_unused;
 use super::{FAILURES_MAX, VmTransition, delete, device, sleep};
 use crate::call::deferred::{defer, line_up};
 use crate::operation::apply::make_irreversible;
@@ -12,7 +13,7 @@ use crate::transaction::Transaction;
 use crate::volume::{search, snapshot};
 use crate::{
     AccessTarget, ActualState, Conditions, DiskWrite, EventKind, FoundSnapshot, Node, OperationKind, Reply, State, Vm,
-    VmId, VmReport, VmSpec, VmVerb,
+    VmDraft, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -43,16 +44,16 @@ pub(crate) fn vm_verb(
 }
 
 /// Without searches, a restored shared disk has no node, and only a node can remove its files.
-fn place_for_removal(state: &State, vm: &mut Vm) {
-    if vm.node.is_some() || vm.generation == 0 || state.rules().tracks_disk_contents() {
+fn place_for_removal(state: &State, vm: &mut VmDraft) {
+    if vm.power.node.is_some() || vm.power.generation == 0 || state.rules().tracks_disk_contents() {
         return;
     }
     let has_disk =
         |node: &&Node| vm.volume.shared_storage.is_some() && node.platform.shared_storage == vm.volume.shared_storage;
-    vm.node = state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
+    vm.power.node = state.nodes.iter().filter(has_disk).max_by_key(|node| node.is_live()).map(|node| node.id);
 }
 
-fn apply_verb(tx: &mut Transaction<'_>, vm: &mut Vm, verb: &VmVerb) -> Result<VmTransition, Refusal> {
+fn apply_verb(tx: &mut Transaction<'_>, vm: &mut VmDraft, verb: &VmVerb) -> Result<VmTransition, Refusal> {
     if matches!(verb, VmVerb::Delete | VmVerb::RemoveSnapshot { .. }) {
         place_for_removal(tx.state, vm);
     }
@@ -90,7 +91,7 @@ fn apply_verb(tx: &mut Transaction<'_>, vm: &mut Vm, verb: &VmVerb) -> Result<Vm
         VmVerb::Fork { .. } | VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } => Ok(VmTransition::Unchanged),
     }?;
     if was_sleeping && change == VmTransition::Unchanged {
-        change = VmTransition::Changed(if vm.is_active() { EventKind::Stopping } else { EventKind::Stopped });
+        change = VmTransition::Changed(if vm.power.is_active() { EventKind::Stopping } else { EventKind::Stopped });
     }
     if matches!(verb, VmVerb::Set { .. } | VmVerb::Address { .. } | VmVerb::Device(_)) {
         vm.fit_change_to_memory(tx.rules())?;
@@ -119,7 +120,7 @@ pub(crate) fn vm_report(
         VmReport::VolumeSearched { round, found } => return search::answered(tx, id, *round, found.as_ref()),
         _ => {}
     }
-    if vm.node != Some(tx.cx.node) {
+    if vm.power.node != Some(tx.cx.node) {
         return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
     }
     // Work on its disks outlasts a generation.
@@ -138,9 +139,9 @@ pub(crate) fn vm_report(
             Ok(transition)
         });
     }
-    if generation != vm.generation && !injected(Mutant::Generation) {
+    if generation != vm.power.generation && !injected(Mutant::Generation) {
         let message =
-            format!("vm {id} is at generation {}, but the report is for generation {generation}", vm.generation);
+            format!("vm {id} is at generation {}, but the report is for generation {generation}", vm.power.generation);
         return Err(Refusal::stale(message));
     }
     // The VMs of a node that is down or lost have no known health, whatever was in flight.
@@ -157,7 +158,7 @@ pub(crate) fn vm_report(
     }
 }
 
-fn disk_write_reported(tx: &mut Transaction<'_>, vm: &mut Vm, write: &DiskWrite) -> Result<VmTransition, Refusal> {
+fn disk_write_reported(tx: &mut Transaction<'_>, vm: &mut VmDraft, write: &DiskWrite) -> Result<VmTransition, Refusal> {
     let transition = write::reported(tx, vm, write)?;
     // The write tied a shared disk to its node.
     if vm.volume.shared_storage.is_some() {
@@ -167,17 +168,17 @@ fn disk_write_reported(tx: &mut Transaction<'_>, vm: &mut Vm, write: &DiskWrite)
 }
 
 /// Applies a report of the VM's node about its current generation.
-fn apply_report(tx: &mut Transaction<'_>, vm: &mut Vm, report: &VmReport) -> Result<VmTransition, Refusal> {
+fn apply_report(tx: &mut Transaction<'_>, vm: &mut VmDraft, report: &VmReport) -> Result<VmTransition, Refusal> {
     vm.record_boot(tx.state, report);
     Ok(match report {
         VmReport::SnapshotDue { due_ms } => snapshot::snapshot_due(tx, vm, *due_ms),
         VmReport::FileSystems(measured) => {
-            let Some(new) = vm.file_systems_after(measured) else { return Ok(VmTransition::Unchanged) };
-            vm.record_file_systems(new)
+            let Some(new) = vm.power.file_systems_after(measured) else { return Ok(VmTransition::Unchanged) };
+            vm.power.record_file_systems(new)
         }
         VmReport::GuestAddresses(reported) => {
-            let Some(addresses) = vm.guest_addresses_after(reported) else { return Ok(VmTransition::Unchanged) };
-            vm.run.guest_addresses = addresses;
+            let Some(addresses) = vm.power.guest_addresses_after(reported) else { return Ok(VmTransition::Unchanged) };
+            vm.power.run.guest_addresses = addresses;
             VmTransition::Observed
         }
         VmReport::KeptAwake { by } => sleep::record_use(vm, by),
@@ -185,15 +186,17 @@ fn apply_report(tx: &mut Transaction<'_>, vm: &mut Vm, report: &VmReport) -> Res
         VmReport::HostdevProblems(problems) => vm.hostdev_problems_reported(problems),
         VmReport::Hardware(hardware) => {
             hardware.check()?;
-            vm.run.hardware = Some(hardware.clone());
+            vm.power.run.hardware = Some(hardware.clone());
             VmTransition::Observed
         }
         VmReport::Device { change, error } => device::plug::reported(tx, vm, *change, error.as_deref()),
-        VmReport::GuestReady if vm.is_container() && tx.rules().has_container_services() => vm.container_booted(),
+        VmReport::GuestReady if vm.boot.is_container() && tx.rules().has_container_services() => {
+            vm.power.container_booted()
+        }
         VmReport::VolumeMissing { reason } => volume_missing(tx, vm, reason),
         VmReport::SnapshotsFound { snapshots } => snapshots_found(tx, vm, snapshots)?,
         VmReport::Failed { message, may_retry } if is_last_try_to_resume(tx, vm, *may_retry) => {
-            vm.retries.is_held = true;
+            vm.power.retries.is_held = true;
             VmTransition::Changed(vm.refuse_start(message))
         }
         _ => vm.report(report, tx.cx.now)?,
@@ -203,29 +206,29 @@ fn apply_report(tx: &mut Transaction<'_>, vm: &mut Vm, report: &VmReport) -> Res
 /// True if a failure ends a start that another node could try.
 fn may_start_elsewhere(tx: &Transaction<'_>, vm: &Vm, may_retry: bool) -> bool {
     let is_movable = tx.rules().fails_over_shared_disks() && !vm.has_local_disk();
-    vm.actual == ActualState::Starting && is_movable && !is_last_try_to_resume(tx, vm, may_retry)
+    vm.power.actual == ActualState::Starting && is_movable && !is_last_try_to_resume(tx, vm, may_retry)
 }
 
 /// True if a failed start was to load memory, and must not be repeated whatever `restart=` says.
 fn is_last_try_to_resume(tx: &Transaction<'_>, vm: &Vm, may_retry: bool) -> bool {
-    if vm.actual != ActualState::Starting || vm.resume.is_none() {
+    if vm.power.actual != ActualState::Starting || vm.power.resume.is_none() {
         return false;
     }
-    if !vm.has_suspended_memory() {
+    if !vm.power.has_suspended_memory() {
         // A retry would boot the guest, which only a user may decide.
         return true;
     }
     !may_retry && tx.rules().holds_failed_resumes()
 }
 
-fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransition {
+fn volume_missing(tx: &Transaction<'_>, vm: &mut VmDraft, reason: &str) -> VmTransition {
     if vm.disk_node() != Some(tx.cx.node) {
         return VmTransition::Unchanged;
     }
-    if vm.is_disk_unused() && tx.rules().notices_unused_missing_disks() {
+    if is_disk_unused(vm) && tx.rules().notices_unused_missing_disks() {
         return vm.disk_is_gone(reason, tx.moment());
     }
-    if vm.actual != ActualState::Starting {
+    if vm.power.actual != ActualState::Starting {
         return VmTransition::Unchanged;
     }
     vm.abandon_operations("its disk is missing");
@@ -234,7 +237,7 @@ fn volume_missing(tx: &Transaction<'_>, vm: &mut Vm, reason: &str) -> VmTransiti
     VmTransition::Changed(event)
 }
 
-fn snapshots_found(tx: &Transaction<'_>, vm: &mut Vm, found: &[FoundSnapshot]) -> Result<VmTransition, Refusal> {
+fn snapshots_found(tx: &Transaction<'_>, vm: &mut VmDraft, found: &[FoundSnapshot]) -> Result<VmTransition, Refusal> {
     FoundSnapshot::check_all(found)?;
     if !vm.operations.is_empty() || vm.check_has_disk().is_err() {
         return Ok(VmTransition::Unchanged);
@@ -246,12 +249,15 @@ fn snapshots_found(tx: &Transaction<'_>, vm: &mut Vm, found: &[FoundSnapshot]) -
 /// Records the failed start of a VM that can run elsewhere. With `ha=restart`, the next node is tried at once.
 fn start_failed(tx: &mut Transaction<'_>, id: VmId, report: &VmReport) -> Result<Reply, Refusal> {
     tx.edit_vm(id, |tx, vm| {
-        vm.retries.start_failed_on(tx.cx.node);
+        vm.power.retries.start_failed_on(tx.cx.node);
         apply_report(tx, vm, report)
     })?;
     let vm = tx.state.vms.existing(id)?;
-    let is_untried = |placed: VmPlacement| vm.retries.failures_on(placed.node) == 0;
-    if vm.run.fenced && vm.retries.failures < FAILURES_MAX && place(tx.state, &vm, None).is_ok_and(is_untried) {
+    let is_untried = |placed: VmPlacement| vm.power.retries.failures_on(placed.node) == 0;
+    if vm.power.run.fenced
+        && vm.power.retries.failures < FAILURES_MAX
+        && place(tx.state, &vm, None).is_ok_and(is_untried)
+    {
         tx.update_vm(id, |_, _| VmTransition::Start);
     }
     Ok(Reply::Done)

@@ -1,10 +1,11 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
-use super::VmTransition;
 use super::device::BootOrder;
 use super::service::check_container_attributes;
 use super::spec::UNIT_BYTES;
-use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmSpec};
+use super::ssh_keys::SshKeyChanges;
+use super::{LastBoot, VmTransition};
+use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmDraft, VmSpec};
 use blixard_text::{Refusal, size};
 use std::sync::Arc;
 
@@ -92,7 +93,7 @@ pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>)
 
 /// Refuses `set image=` to or from a disk image: the root disk is an overlay of the image that it was made from.
 pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Result<(), Refusal> {
-    if vm.boot.is_none() && images.disk_image(image).is_none() {
+    if vm.boot.image.is_none() && images.disk_image(image).is_none() {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
@@ -100,67 +101,89 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
     )))
 }
 
+/// The part of a VM that says what its guest boots from, and how it is provisioned.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Boot {
+    /// The disk image that it boots from, pinned when it was created. None for a kernel image.
+    pub image: Option<Arc<DiskImage>>,
+    /// The name of that image, once `set image=` has given a container's VM another.
+    pub first_image: Option<Arc<str>>,
+    /// None until a container's entry point has run.
+    pub last_boot: Option<Arc<LastBoot>>,
+    /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
+    pub userdata: Option<Arc<str>>,
+    /// None if it is the VM's UUID; see [`Vm::instance_id()`].
+    pub instance_id: Option<Arc<str>>,
+    pub ssh_key_changes: Option<Arc<SshKeyChanges>>,
+}
+
 impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         // Ceph has its own copy of the image under a disk.
         let is_in_pool = self.volume.is_on_ceph() && self.volume.contents == crate::Contents::Present;
-        let is_needed = self.boot.is_none() || !self.volume.is_self_contained && !is_in_pool && !self.spec.is_ejected();
+        let is_needed =
+            self.boot.image.is_none() || !self.volume.is_self_contained && !is_in_pool && !self.spec.is_ejected();
         let image = is_needed.then_some(self.first_image());
-        image.into_iter().chain(self.spec.cdrom.as_deref()).chain(self.is_container().then_some(CONTAINER_KERNEL))
+        image.into_iter().chain(self.spec.cdrom.as_deref()).chain(self.boot.is_container().then_some(CONTAINER_KERNEL))
     }
 
+    /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
+    pub fn disk_to_grow(&self) -> Option<u64> {
+        self.spec.disk_bytes.filter(|bytes| self.boot.has_firmware() && self.effective_spec().disk_bytes < Some(*bytes))
+    }
+
+    /// True if its spec names the image, or it runs with it.
+    pub fn uses_image(&self, name: &str) -> bool {
+        [&self.spec.image, self.first_image()].contains(&name) && !self.spec.is_ejected()
+            || self.boot.system_image(self.effective_spec()) == Some(name)
+            || self.image_after_revert() == Some(name)
+            || self.resuming_spec().is_some_and(|spec| spec.image == name)
+            || wanted_images(self).any(|image| image == name)
+    }
+}
+
+impl Boot {
     pub fn is_container(&self) -> bool {
-        self.boot.as_ref().is_some_and(|image| image.format == DiskFormat::Oci)
+        self.image.as_ref().is_some_and(|image| image.format == DiskFormat::Oci)
     }
 
     /// True if firmware boots it, and it gets a cloud-init seed.
     pub fn has_firmware(&self) -> bool {
-        self.boot.is_some() && !self.is_container()
-    }
-
-    /// The names of the images that it needs, and of the ISOs that it is given if a node has them.
-    pub fn wanted_images(&self) -> impl Iterator<Item = &str> {
-        let iso = self.own_iso(self.effective_spec());
-        let cdroms = iso.into_iter().chain(self.effective_spec().cdrom.as_deref());
-        self.images().chain(cdroms.filter(|name| !self.needs_image(name)))
+        self.image.is_some() && !self.is_container()
     }
 
     pub(super) fn has_iso_image(&self) -> bool {
-        self.boot.as_ref().is_some_and(|image| image.format == DiskFormat::Iso)
+        self.image.as_ref().is_some_and(|image| image.format == DiskFormat::Iso)
     }
 
     /// The name of its image, if this spec of it has that in a CD-ROM drive.
     pub(super) fn own_iso<'s>(&self, spec: &'s VmSpec) -> Option<&'s str> {
         (self.has_iso_image() && !spec.is_ejected()).then_some(&spec.image)
     }
+}
 
-    pub fn needs_image(&self, name: &str) -> bool {
-        self.images().any(|image| image == name)
-    }
-
-    /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
-    pub fn disk_to_grow(&self) -> Option<u64> {
-        self.spec.disk_bytes.filter(|bytes| self.has_firmware() && self.effective_spec().disk_bytes < Some(*bytes))
-    }
-
+impl VmDraft {
     /// Its node has grown the root disk of the running VM.
     pub(super) fn disk_grown(&mut self, bytes: u64) -> VmTransition {
         if self.disk_to_grow().is_none_or(|wanted| bytes > wanted) || self.effective_spec().disk_bytes >= Some(bytes) {
             return VmTransition::Unchanged;
         }
-        self.run.started_spec = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }));
+        self.power.run.started_spec =
+            Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }));
         VmTransition::Changed(EventKind::DiskGrown)
     }
+}
 
-    /// True if its spec names the image, or it runs with it.
-    pub fn uses_image(&self, name: &str) -> bool {
-        [&self.spec.image, self.first_image()].contains(&name) && !self.spec.is_ejected()
-            || self.system_image(self.effective_spec()) == Some(name)
-            || self.image_after_revert() == Some(name)
-            || self.resuming_spec().is_some_and(|spec| spec.image == name)
-            || self.wanted_images().any(|image| image == name)
-    }
+/// The names of the images that it needs, and of the ISOs that it is given if a node has them.
+pub fn wanted_images(vm: &Vm) -> impl Iterator<Item = &str> {
+    let iso = vm.boot.own_iso(vm.effective_spec());
+    let cdroms = iso.into_iter().chain(vm.effective_spec().cdrom.as_deref());
+    vm.images().chain(cdroms.filter(|name| !needs_image(vm, name)))
+}
+
+pub fn needs_image(vm: &Vm, name: &str) -> bool {
+    vm.images().any(|image| image == name)
 }
 
 fn smallest_disk(image: &DiskImage) -> u64 {

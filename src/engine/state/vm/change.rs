@@ -1,10 +1,11 @@
 //! Changes to a VM's name, owner, spec and address.
 
-use super::VmTransition;
 use super::boot::{check_boot, check_image_change};
 use super::device::nic::set_nics;
 use super::service::{attach_mounts, change_image, check_secrets};
 use super::start_order::check_no_cycle;
+use super::verbs::add_disk;
+use super::{VmTransition, check_not_active};
 use crate::attr_table::Heir;
 use crate::backup::owners::record_new_owner;
 use crate::call::deferred::check_nothing_deferred;
@@ -22,7 +23,7 @@ use crate::volume::named::attach::{attach_missing, check_volume_failover};
 use crate::volume::{snapshot, storage_id};
 use crate::{
     AccessTarget, ActualState, EventKind, ObjectKind, OperationKind, Permission, PortForward, Reply, SpecChanges,
-    State, TreeAccess, Usage, Vm, VmSpec,
+    State, TreeAccess, Usage, Vm, VmDraft, VmSpec,
 };
 use blixard_text::Refusal;
 use std::net::IpAddr;
@@ -30,7 +31,7 @@ use std::sync::Arc;
 
 pub(super) fn set_vm(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     vm_name: Option<&str>,
     changes: &SpecChanges,
 ) -> Result<VmTransition, Refusal> {
@@ -77,7 +78,7 @@ pub(crate) fn redefine(
         return Err(Refusal::exists(format!("{name} exists, and is another user's; add owner={owner} to change it")));
     }
     let current = storage_id::name_of(old.volume.shared_storage.as_deref());
-    if let Some(wanted) = given.storage.as_ref().filter(|wanted| !old.is_diskless() && *wanted != current) {
+    if let Some(wanted) = given.storage.as_ref().filter(|wanted| !old.spec.is_diskless() && *wanted != current) {
         return Err(Refusal::invalid(format!(
             "invalid storage={wanted}: its disk is on '{current}'; use 'move' first"
         )));
@@ -135,7 +136,7 @@ impl State {
         let needed = if *vm.owner == *user { Permission::Create } else { Permission::Administer };
         let is_allowed = self.may(user, AccessTarget::Cluster, needed)
             && self.may(user, AccessTarget::Vm(vm.id), Permission::Control);
-        let is_busy = vm.actual == ActualState::Deleting || check_nothing_deferred(self, vm).is_err();
+        let is_busy = vm.power.actual == ActualState::Deleting || check_nothing_deferred(self, vm).is_err();
         if !is_allowed || owner.unwrap_or(user) != &*vm.owner || is_busy {
             return false;
         }
@@ -146,10 +147,10 @@ impl State {
 }
 
 fn has_mounted_volumes(vm: &Vm) -> bool {
-    vm.spec.service.mounts.iter().all(|mount| vm.has_serial(&mount.volume))
+    vm.spec.service.mounts.iter().all(|mount| vm.devices.has_serial(&mount.volume))
 }
 
-fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<(), Refusal> {
+fn change_owner(tx: &mut Transaction<'_>, vm: &mut VmDraft, owner: &str) -> Result<(), Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
     tx.state.users.existing(owner)?;
     let spec = VmSpec::ATTRIBUTES.inherited(&vm.spec, Heir::NewOwner);
@@ -166,12 +167,12 @@ fn change_owner(tx: &mut Transaction<'_>, vm: &mut Vm, owner: &str) -> Result<()
 /// Checks that the VM can take the spec, and prepares its volume for it.
 fn prepare_spec(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     spec: &VmSpec,
     new_ports: &[PortForward],
     force: bool,
 ) -> Result<(), Refusal> {
-    check_boot(tx.state, spec, vm.boot.as_deref())?;
+    check_boot(tx.state, spec, vm.boot.image.as_deref())?;
     check_env_rules(&spec.service.env, tx.rules())?;
     spec.check()?;
     tx.check_spec_rights(Some(&vm.spec), spec)?;
@@ -179,10 +180,10 @@ fn prepare_spec(
     check_secrets(tx, &vm.owner, Some(&vm.spec), spec)?;
     named_hosts::check_vm(tx.state, Some(&vm.spec), spec)?;
     if let Some(mac) = spec.mac.filter(|mac| *mac != vm.mac()) {
-        vm.check_not_active("its MAC address can be changed")?;
+        check_not_active(vm, "its MAC address can be changed")?;
         tx.for_confined(tx.state.vms.check_mac_free(mac), "mac=: that address exists already")?;
     }
-    let adds_disk = vm.is_diskless() && spec.disk_bytes.is_some();
+    let adds_disk = vm.spec.is_diskless() && spec.disk_bytes.is_some();
     if adds_disk {
         vm.volume.shared_storage = tx.state.storage_id(spec.storage.as_deref())?;
     }
@@ -190,7 +191,7 @@ fn prepare_spec(
     snapshot::check_schedule(spec)?;
     if spec.image != vm.spec.image {
         tx.check_image_ready(&spec.image)?;
-        if vm.is_container() && tx.rules().has_container_services() {
+        if vm.boot.is_container() && tx.rules().has_container_services() {
             change_image(tx.state, vm, &spec.image, force)?;
         } else {
             check_image_change(&tx.state.images, vm, &spec.image)?;
@@ -207,7 +208,7 @@ fn prepare_spec(
     }
     check_disk_resize(tx.state, vm, spec.disk_bytes)?;
     if adds_disk {
-        vm.add_disk()?;
+        add_disk(vm)?;
         // The VM may have had a disk after the backup that this cluster was restored from.
         if tx.rules().tracks_disk_contents() {
             vm.volume.id = vm.volume.id.successor(tx.cx.now);
@@ -216,7 +217,7 @@ fn prepare_spec(
     Ok(())
 }
 
-fn prepare_devices(tx: &mut Transaction<'_>, vm: &mut Vm, spec: &VmSpec) -> Result<(), Refusal> {
+fn prepare_devices(tx: &mut Transaction<'_>, vm: &mut VmDraft, spec: &VmSpec) -> Result<(), Refusal> {
     tx.state.volumes.attached_to(vm).try_for_each(|volume| check_volume_failover(spec, volume))?;
     check_live_features(tx.state, vm, spec)?;
     // The name may have passed to another image.
@@ -232,20 +233,20 @@ fn prepare_devices(tx: &mut Transaction<'_>, vm: &mut Vm, spec: &VmSpec) -> Resu
 
 pub(super) fn change_address(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     pool: Option<&str>,
     ip: Option<IpAddr>,
 ) -> Result<VmTransition, Refusal> {
     let matches_current = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
     // A request with neither pool nor address asks for a different address.
-    if matches_current && (pool, ip) != (None, None) && vm.actual != ActualState::Deleting {
+    if matches_current && (pool, ip) != (None, None) && vm.power.actual != ActualState::Deleting {
         if ip.is_none_or(|ip| vm.spec.ip == Some(ip)) {
             return Ok(VmTransition::Unchanged);
         }
         vm.spec = Arc::new(VmSpec { ip, ..VmSpec::clone(&vm.spec) });
         return Ok(VmTransition::Changed(EventKind::Set));
     }
-    vm.check_not_active("its address can be changed")?;
+    check_not_active(vm, "its address can be changed")?;
     let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
     let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
     spec.check_nics()?;

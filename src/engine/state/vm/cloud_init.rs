@@ -3,7 +3,7 @@
 use super::{ActualState, ServiceStatus, Vm, VmTransition};
 use crate::support::keyword_enum::words;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
-use crate::{EventKind, OperationKind};
+use crate::{EventKind, OperationKind, Power, VmDraft};
 use blixard_text::{Refusal, userdata};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -46,43 +46,18 @@ impl Vm {
     /// True if the guest's agent answers, cloud-init has finished and a container's entry point has started. With
     /// only qemu-guest-agent, its answer is enough. A guest that a revert is about to kill is not ready.
     pub fn is_ready(&self) -> bool {
-        let has_finished = self.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
-        let has_service = matches!(self.run.service.as_deref(), None | Some(ServiceStatus::Running { .. }));
-        let has_booted = self.run.guest_ready && has_service && (!self.has_firmware() || has_finished);
-        (has_booted || self.run.has_qemu_ga) && !self.operations.has(OperationKind::Revert)
+        let has_finished =
+            self.power.run.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
+        let has_service = matches!(self.power.run.service.as_deref(), None | Some(ServiceStatus::Running { .. }));
+        let has_booted = self.power.run.guest_ready && has_service && (!self.boot.has_firmware() || has_finished);
+        (has_booted || self.power.run.has_qemu_ga) && !self.operations.has(OperationKind::Revert)
     }
+}
 
+impl Power {
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.
     pub fn cloud_init_shown(&self) -> Option<&CloudInit> {
         self.run.cloud_init.as_ref().filter(|report| self.is_active() || report.status != CloudInitStatus::Running)
-    }
-
-    /// Fails with EINVAL for a VM of a kernel image, which cannot have user data.
-    pub fn check_takes_userdata(&self) -> Result<(), Refusal> {
-        if self.has_firmware() {
-            return Ok(());
-        }
-        let image = &self.spec.image;
-        let kind = if self.is_container() { "container" } else { "kernel" };
-        Err(Refusal::invalid(format!(
-            "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a {kind} image"
-        )))
-    }
-
-    /// Replaces the user data; an empty text removes it. The seed is rebuilt at the next start.
-    pub(crate) fn set_userdata(&mut self, text: &str) -> Result<VmTransition, Refusal> {
-        if self.actual == ActualState::Deleting {
-            return self.being_deleted();
-        }
-        if !text.is_empty() {
-            self.check_takes_userdata()?;
-        }
-        userdata::check_size(text.len())?;
-        if self.userdata.as_deref().unwrap_or_default() == text {
-            return Ok(VmTransition::Unchanged);
-        }
-        self.userdata = (!text.is_empty()).then(|| text.into());
-        Ok(VmTransition::Changed(EventKind::Set))
     }
 
     pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> VmTransition {
@@ -92,4 +67,34 @@ impl Vm {
         }
         VmTransition::Changed(EventKind::CloudInit(self.run.cloud_init.insert(report).status))
     }
+}
+
+impl VmDraft {
+    /// Replaces the user data; an empty text removes it. The seed is rebuilt at the next start.
+    pub(crate) fn set_userdata(&mut self, text: &str) -> Result<VmTransition, Refusal> {
+        if self.power.actual == ActualState::Deleting {
+            return self.being_deleted();
+        }
+        if !text.is_empty() {
+            check_takes_userdata(self)?;
+        }
+        userdata::check_size(text.len())?;
+        if self.boot.userdata.as_deref().unwrap_or_default() == text {
+            return Ok(VmTransition::Unchanged);
+        }
+        self.boot.userdata = (!text.is_empty()).then(|| text.into());
+        Ok(VmTransition::Changed(EventKind::Set))
+    }
+}
+
+/// Fails with EINVAL for a VM of a kernel image, which cannot have user data.
+pub fn check_takes_userdata(vm: &Vm) -> Result<(), Refusal> {
+    if vm.boot.has_firmware() {
+        return Ok(());
+    }
+    let image = &vm.spec.image;
+    let kind = if vm.boot.is_container() { "container" } else { "kernel" };
+    Err(Refusal::invalid(format!(
+        "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a {kind} image"
+    )))
 }

@@ -1,8 +1,10 @@
 //! Creates VMs.
 
+use super::VmDraft;
 use super::boot::{check_boot, resolve_boot};
 use super::device::nic::set_nics;
 use super::device::{LAYOUT_LATEST, Mac, layout_since};
+use super::identity::unique_instance_id;
 use super::service::{attach_mounts, check_secrets};
 use super::start_order::check_no_cycle;
 use crate::family::inherit;
@@ -55,7 +57,7 @@ pub(crate) fn admit_vm(
     spec: &VmSpec,
     owner: &str,
     need: ImageNeed,
-) -> Result<Vm, Refusal> {
+) -> Result<VmDraft, Refusal> {
     check_env_rules(&spec.service.env, tx.rules())?;
     spec.check()?;
     if !spec.volumes.is_empty() {
@@ -89,10 +91,11 @@ pub(crate) fn admit_vm(
     check_publishable(tx.state, &spec)?;
     let ip = tx.state.ipam.allocate(spec.pool(), id.0, spec.ip, tx.cx.now, tx.cx.seq)?;
     tx.cx.touch(ObjectKind::Pool);
-    let mut vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, owner, ip, tx.cx.now) };
+    let mut vm = VmDraft(Vm::new(id, vm_name, &spec, owner, ip, tx.cx.now));
+    vm.boot.image = boot.map(Arc::new);
     vm.volume.shared_storage = shared_storage.filter(|_| spec.disk_bytes.is_some());
-    if tx.rules().has_unique_instance_ids() && vm.boot.is_some() {
-        vm.instance_id = Some(vm.unique_instance_id(tx.state).into());
+    if tx.rules().has_unique_instance_ids() && vm.boot.image.is_some() {
+        vm.boot.instance_id = Some(unique_instance_id(&vm, tx.state).into());
     }
     if tx.rules().stores_devices() {
         vm.store_devices(Mac::for_new(tx.state, &vm));

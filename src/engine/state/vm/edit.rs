@@ -5,7 +5,7 @@
 use super::{VmTransition, follow_up, lifecycle};
 use crate::operation::migration;
 use crate::transaction::Transaction;
-use crate::{ActualState, EventKind, ObjectKind, Reply, Subject, Vm, VmId};
+use crate::{ActualState, EventKind, ObjectKind, Reply, Subject, VmDraft, VmId};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ impl Transaction<'_> {
     pub(crate) fn edit_vm(
         &mut self,
         id: VmId,
-        edit: impl FnOnce(&mut Self, &mut Vm) -> Result<VmTransition, Refusal>,
+        edit: impl FnOnce(&mut Self, &mut VmDraft) -> Result<VmTransition, Refusal>,
     ) -> Result<Reply, Refusal> {
         let stored = self.state.vms.existing(id)?;
-        let mut vm = Vm::clone(&stored);
+        let mut vm = VmDraft::of(&stored);
         let transition = edit(self, &mut vm)?;
         debug_assert!(
             self.state.vms.get(id).is_some_and(|current| Arc::ptr_eq(current, &stored)),
@@ -27,7 +27,7 @@ impl Transaction<'_> {
     }
 
     /// Like [`Transaction::edit_vm`], for a consequence that cannot be refused. It skips a VM that is gone.
-    pub(crate) fn update_vm(&mut self, id: VmId, edit: impl FnOnce(&mut Self, &mut Vm) -> VmTransition) {
+    pub(crate) fn update_vm(&mut self, id: VmId, edit: impl FnOnce(&mut Self, &mut VmDraft) -> VmTransition) {
         if self.state.vms.contains(id) {
             let edited = self.edit_vm(id, |tx, vm| Ok(edit(tx, vm)));
             debug_assert!(edited.is_ok(), "this transition needs edit_vm: {edited:?}");
@@ -40,7 +40,7 @@ impl Transaction<'_> {
     }
 
     /// Stores a VM that [`super::create::admit_vm`] has made.
-    pub(crate) fn add_vm(&mut self, vm: Vm) -> VmId {
+    pub(crate) fn add_vm(&mut self, vm: VmDraft) -> VmId {
         let id = vm.id;
         debug_assert!(!self.state.vms.ever_existed(id), "vm {id} is not new");
         store(self, vm, EventKind::Created);
@@ -48,16 +48,16 @@ impl Transaction<'_> {
     }
 }
 
-fn carry_out(tx: &mut Transaction<'_>, mut vm: Vm, transition: VmTransition) -> Result<Reply, Refusal> {
+fn carry_out(tx: &mut Transaction<'_>, mut vm: VmDraft, transition: VmTransition) -> Result<Reply, Refusal> {
     match transition {
         VmTransition::Unchanged => return Ok(Reply::Unchanged),
         VmTransition::Changed(event) => store(tx, vm, event),
         VmTransition::Observed => {
             (vm.changed, vm.changed_seq) = (tx.cx.now, tx.cx.seq);
-            tx.state.vms.put(tx.cx, Arc::new(vm));
+            tx.state.vms.put(tx.cx, Arc::new(vm.0));
             tx.cx.touch(ObjectKind::Vm);
         }
-        VmTransition::Bookkeeping => drop(tx.state.vms.put(tx.cx, Arc::new(vm))),
+        VmTransition::Bookkeeping => drop(tx.state.vms.put(tx.cx, Arc::new(vm.0))),
         VmTransition::Start => {
             let event = lifecycle::start(tx, &mut vm).unwrap_or_else(|no_node| vm.enter_waiting(&no_node.message));
             store(tx, vm, event);
@@ -76,10 +76,10 @@ fn carry_out(tx: &mut Transaction<'_>, mut vm: Vm, transition: VmTransition) -> 
 }
 
 /// Stores a new version, and emits its event.
-fn store(tx: &mut Transaction<'_>, mut vm: Vm, event: EventKind) {
+fn store(tx: &mut Transaction<'_>, mut vm: VmDraft, event: EventKind) {
     follow_up::before_store(tx, &mut vm);
     vm.record_change(tx.cx.seq, tx.cx.now, &event);
-    let new = Arc::new(vm);
+    let new = Arc::new(vm.0);
     let old = tx.state.vms.put(tx.cx, new.clone());
     // A deletion frees the name at once.
     let name = new.name.clone().or_else(|| old.as_ref()?.name.clone());
@@ -87,12 +87,12 @@ fn store(tx: &mut Transaction<'_>, mut vm: Vm, event: EventKind) {
     follow_up::after_store(tx, old.as_ref(), Some(&new));
 
     // Every transition that ends a run passes here, so none has to remember the migration.
-    if new.operations.migration().is_some() && new.actual != ActualState::Running {
+    if new.operations.migration().is_some() && new.power.actual != ActualState::Running {
         tx.update_vm(new.id, |_, vm| VmTransition::Changed(migration::fail(vm, "the VM stopped running")));
     }
 }
 
-fn remove(tx: &mut Transaction<'_>, mut vm: Vm) {
+fn remove(tx: &mut Transaction<'_>, mut vm: VmDraft) {
     follow_up::before_removal(tx, &mut vm);
     let Some(old) = tx.state.vms.take(tx.cx, vm.id) else { return };
     tx.cx.owned_event(Subject::Vm(old.id), EventKind::Removed, Some(old.owner.clone()), old.name.clone());

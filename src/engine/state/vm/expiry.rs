@@ -28,7 +28,7 @@ impl VmSpec {
 }
 
 pub(crate) fn expire_vms(tx: &mut Transaction<'_>) -> Result<(), Refusal> {
-    let is_stopping = |vm: &Vm| vm.is_active() && vm.desired == DesiredState::Stopped;
+    let is_stopping = |vm: &Vm| vm.power.is_active() && vm.power.desired == DesiredState::Stopped;
     // A forced deletion may be waking it, so that its guest can flush its volumes.
     let is_leaving = |vm: &Vm| is_stopping(vm) || pending_deletion(tx.state, vm.id).is_some();
     let due = tx.state.vms.expired_at(tx.cx.now.millis()).filter(|vm| !is_leaving(vm));

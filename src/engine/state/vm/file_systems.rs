@@ -2,7 +2,7 @@
 
 use super::VmTransition;
 use crate::support::message::truncate_message;
-use crate::{ActualState, EventKind, Vm};
+use crate::{ActualState, EventKind, Power};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ impl FileSystem {
     }
 }
 
-impl Vm {
+impl Power {
     /// The last known ones. They may explain a failure, but a stopped VM's disks may have changed since.
     pub fn file_systems(&self) -> &[FileSystem] {
         if self.is_active() || self.actual == ActualState::Failed { &self.run.file_systems } else { &[] }

@@ -4,16 +4,16 @@ use super::device::plug;
 use crate::archive::emit::archive_vm_change;
 use crate::scheduler::capacity::{account_for_vm, capacity_freed};
 use crate::transaction::Transaction;
-use crate::{ActualState, Contents, ObjectKind, OperationKind, Vm, VmId, operation};
+use crate::{ActualState, Contents, ObjectKind, OperationKind, Vm, VmDraft, VmId, operation};
 use std::sync::Arc;
 
 /// Brings the VM's disk, devices and operations in line with the rest of it.
-pub(crate) fn before_store(tx: &mut Transaction<'_>, vm: &mut Vm) {
+pub(crate) fn before_store(tx: &mut Transaction<'_>, vm: &mut VmDraft) {
     if !tx.rules().tracks_operations() {
         return;
     }
     // Its node has created or relabelled the volume before the launch.
-    if vm.run.pid.is_some() && vm.effective_spec().disk_bytes.is_some() {
+    if vm.power.run.pid.is_some() && vm.effective_spec().disk_bytes.is_some() {
         vm.volume.contents = Contents::Present;
         vm.volume.found_as = None;
     }
@@ -21,8 +21,8 @@ pub(crate) fn before_store(tx: &mut Transaction<'_>, vm: &mut Vm) {
         vm.volume.reserved_bytes = 0;
     }
     vm.follow_resume();
-    if vm.actual == ActualState::Stopped && !vm.sleeps_reserved() {
-        vm.release_resources();
+    if vm.power.actual == ActualState::Stopped && !vm.sleeps_reserved() {
+        vm.power.release_resources();
     }
     vm.store_devices(vm.mac());
     plug::track(tx, vm);
@@ -36,12 +36,12 @@ pub(super) fn after_store(tx: &mut Transaction<'_>, old: Option<&Arc<Vm>>, new: 
 }
 
 /// Ends the VM's operations, and releases its volumes.
-pub(super) fn before_removal(tx: &mut Transaction<'_>, vm: &mut Vm) {
+pub(super) fn before_removal(tx: &mut Transaction<'_>, vm: &mut VmDraft) {
     vm.operations.fail_all("the VM was deleted");
-    vm.plugs.clear();
+    vm.devices.plugs.clear();
     vm.volume.snapshots.clear();
     before_store(tx, vm);
-    if tx.rules().tracks_disk_contents() && vm.actual == ActualState::Deleting && !vm.is_diskless() {
+    if tx.rules().tracks_disk_contents() && vm.power.actual == ActualState::Deleting && !vm.spec.is_diskless() {
         tx.state.deleted_volumes.record(vm);
     }
 }

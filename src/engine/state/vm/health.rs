@@ -2,7 +2,7 @@
 
 use super::{STABLE_UPTIME_MS, VmTransition};
 use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::{ActualState, DesiredState, EventKind, HealthCheck, HealthState, OnUnhealthy, Vm, VmSpec};
+use crate::{ActualState, DesiredState, EventKind, HealthCheck, HealthState, OnUnhealthy, Power, Vm, VmDraft, VmSpec};
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -57,73 +57,15 @@ impl VmSpec {
 impl Vm {
     /// Its health; None if it has no checks. It is unknown unless the VM is running on a live node.
     pub fn health(&self) -> Option<HealthState> {
-        let reported = self.health.as_ref().filter(|_| self.actual == ActualState::Running);
+        let reported = self.power.health.as_ref().filter(|_| self.power.actual == ActualState::Running);
         (!self.spec.checks.is_empty()).then(|| reported.map_or(HealthState::Unknown, |health| health.state))
     }
+}
 
-    /// True if its node should be running its checks.
-    pub fn is_checked(&self) -> bool {
-        !self.spec.checks.is_empty()
-            && (self.desired, self.actual) == (DesiredState::Running, ActualState::Running)
-            && !self.is_saving_memory()
-            && self.run.resumed.is_none()
-            && !self.is_preparing_service()
-    }
-
+impl Power {
     /// Consecutive restarts by `on-unhealthy=restart`.
     pub fn health_restarts(&self) -> u32 {
         self.health.as_ref().map_or(0, |health| health.restarts)
-    }
-
-    /// True if it is unhealthy and should be restarted.
-    pub fn needs_health_restart(&self) -> bool {
-        self.is_unhealthy_with_restart_policy() && self.health_restarts() < HEALTH_RESTARTS_MAX
-    }
-
-    /// True if it is unhealthy, and restarts have not helped.
-    pub fn is_left_unhealthy(&self) -> bool {
-        self.is_unhealthy_with_restart_policy() && self.health_restarts() >= HEALTH_RESTARTS_MAX
-    }
-
-    fn is_unhealthy_with_restart_policy(&self) -> bool {
-        self.health() == Some(HealthState::Unhealthy) && self.spec.on_unhealthy == Some(OnUnhealthy::Restart)
-    }
-
-    pub(super) fn health_reported(&mut self, state: HealthState, reason: &str, now: HybridTime) -> VmTransition {
-        let old = self.health.as_deref().cloned().unwrap_or_default();
-        let reason = truncate_message(reason, EVENT_MESSAGE_BYTES_MAX);
-        if !self.is_checked() || (old.state, &old.reason) == (state, &reason) {
-            return VmTransition::Unchanged;
-        }
-        // A VM that passes its checks briefly after each boot has not recovered.
-        let has_recovered = matches!(old.state, HealthState::Healthy | HealthState::Degraded)
-            && self.uptime_ms(now).is_some_and(|ms| ms >= STABLE_UPTIME_MS);
-        let restarts = if has_recovered { 0 } else { old.restarts };
-        self.health = Some(Arc::new(VmHealth { state, reason: reason.clone(), since: now, restarts }));
-        VmTransition::Changed(if self.is_left_unhealthy() {
-            EventKind::health(state, &format!("and left alone after {restarts} restarts in a row: {reason}"))
-        } else {
-            EventKind::Health(state, reason)
-        })
-    }
-
-    pub(super) fn restart_unhealthy(&mut self) -> VmTransition {
-        if !self.is_checked() || !self.needs_health_restart() {
-            return VmTransition::Unchanged;
-        }
-        if let Some(health) = &mut self.health {
-            Arc::make_mut(health).restarts += 1;
-        }
-        VmTransition::Restart
-    }
-
-    /// Follows a change of the spec. New checks void the last result, and any new policy allows restarts again.
-    pub(super) fn health_policy_changed(&mut self, before: &VmSpec) {
-        if before.checks != self.spec.checks {
-            self.health = None;
-        } else if before.health_policy() != self.spec.health_policy() {
-            self.reset_health_restarts();
-        }
     }
 
     pub(super) fn reset_health_restarts(&mut self) {
@@ -146,4 +88,66 @@ impl Vm {
             *health = Arc::new(VmHealth { since: now, restarts: health.restarts, ..VmHealth::default() });
         }
     }
+}
+
+impl VmDraft {
+    pub(super) fn health_reported(&mut self, state: HealthState, reason: &str, now: HybridTime) -> VmTransition {
+        let old = self.power.health.as_deref().cloned().unwrap_or_default();
+        let reason = truncate_message(reason, EVENT_MESSAGE_BYTES_MAX);
+        if !is_checked(self) || (old.state, &old.reason) == (state, &reason) {
+            return VmTransition::Unchanged;
+        }
+        // A VM that passes its checks briefly after each boot has not recovered.
+        let has_recovered = matches!(old.state, HealthState::Healthy | HealthState::Degraded)
+            && self.power.uptime_ms(now).is_some_and(|ms| ms >= STABLE_UPTIME_MS);
+        let restarts = if has_recovered { 0 } else { old.restarts };
+        self.power.health = Some(Arc::new(VmHealth { state, reason: reason.clone(), since: now, restarts }));
+        VmTransition::Changed(if is_left_unhealthy(self) {
+            EventKind::health(state, &format!("and left alone after {restarts} restarts in a row: {reason}"))
+        } else {
+            EventKind::Health(state, reason)
+        })
+    }
+
+    pub(super) fn restart_unhealthy(&mut self) -> VmTransition {
+        if !is_checked(self) || !needs_health_restart(self) {
+            return VmTransition::Unchanged;
+        }
+        if let Some(health) = &mut self.power.health {
+            Arc::make_mut(health).restarts += 1;
+        }
+        VmTransition::Restart
+    }
+
+    /// Follows a change of the spec. New checks void the last result, and any new policy allows restarts again.
+    pub(super) fn health_policy_changed(&mut self, before: &VmSpec) {
+        if before.checks != self.spec.checks {
+            self.power.health = None;
+        } else if before.health_policy() != self.spec.health_policy() {
+            self.power.reset_health_restarts();
+        }
+    }
+}
+
+/// True if its node should be running its checks.
+pub fn is_checked(vm: &Vm) -> bool {
+    !vm.spec.checks.is_empty()
+        && (vm.power.desired, vm.power.actual) == (DesiredState::Running, ActualState::Running)
+        && !vm.is_saving_memory()
+        && vm.power.run.resumed.is_none()
+        && !vm.power.is_preparing_service()
+}
+
+/// True if it is unhealthy and should be restarted.
+pub fn needs_health_restart(vm: &Vm) -> bool {
+    is_unhealthy_with_restart_policy(vm) && vm.power.health_restarts() < HEALTH_RESTARTS_MAX
+}
+
+/// True if it is unhealthy, and restarts have not helped.
+pub fn is_left_unhealthy(vm: &Vm) -> bool {
+    is_unhealthy_with_restart_policy(vm) && vm.power.health_restarts() >= HEALTH_RESTARTS_MAX
+}
+
+fn is_unhealthy_with_restart_policy(vm: &Vm) -> bool {
+    vm.health() == Some(HealthState::Unhealthy) && vm.spec.on_unhealthy == Some(OnUnhealthy::Restart)
 }

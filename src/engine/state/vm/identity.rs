@@ -1,7 +1,8 @@
 //! The identifiers of a VM that outlast its cluster: for backups, for firmware and for cloud-init.
 
+use super::device::has_foreign_guest_devices;
 use crate::transaction::Transaction;
-use crate::{State, Vm, VmId};
+use crate::{State, Vm, VmId, Volume};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, hex};
 use serde::{Deserialize, Serialize};
@@ -43,38 +44,40 @@ impl Vm {
 
     /// The UUID that its firmware reports.
     pub fn uuid(&self, state: &State) -> String {
-        self.effective_spec().uuid.clone().unwrap_or_else(|| self.default_uuid(state))
-    }
-
-    fn default_uuid(&self, state: &State) -> String {
-        name_based_uuid(state, &self.id.0.to_be_bytes())
-    }
-
-    /// Its VM generation ID. A guest that sees another one knows that it is a copy, or has gone back in time. None for
-    /// hardware without that device.
-    pub fn generation_id(&self, state: &State) -> Option<String> {
-        if !self.has_foreign_guest_devices() {
-            return None;
-        }
-        Some(name_based_uuid(state, format!("generation {} {}", self.identity(), self.volume.replaced_at).as_bytes()))
-    }
-
-    /// Call it when its disks have got other contents. A clone or a fork differs by its identity.
-    pub(crate) fn renew_generation_id(&mut self, tx: &Transaction<'_>) {
-        if tx.rules().renews_generation_ids() {
-            // A counter would repeat its values in a cluster that was restored from a backup.
-            self.volume.replaced_at = tx.cx.now.0.max(self.volume.replaced_at.saturating_add(1));
-        }
+        self.effective_spec().uuid.clone().unwrap_or_else(|| default_uuid(self, state))
     }
 
     /// Its cloud-init instance id. A guest that sees another one runs its first-boot steps again.
     pub fn instance_id(&self, state: &State) -> String {
-        self.instance_id.as_deref().map_or_else(|| self.default_uuid(state), str::to_owned)
+        self.boot.instance_id.as_deref().map_or_else(|| default_uuid(self, state), str::to_owned)
     }
+}
 
-    pub(super) fn unique_instance_id(&self, state: &State) -> String {
-        name_based_uuid(state, self.identity().to_string().as_bytes())
+impl Volume {
+    /// Call it when its disks have got other contents. A clone or a fork differs by its identity.
+    pub(crate) fn renew_generation_id(&mut self, tx: &Transaction<'_>) {
+        if tx.rules().renews_generation_ids() {
+            // A counter would repeat its values in a cluster that was restored from a backup.
+            self.replaced_at = tx.cx.now.0.max(self.replaced_at.saturating_add(1));
+        }
     }
+}
+
+fn default_uuid(vm: &Vm, state: &State) -> String {
+    name_based_uuid(state, &vm.id.0.to_be_bytes())
+}
+
+/// Its VM generation ID. A guest that sees another one knows that it is a copy, or has gone back in time. None for
+/// hardware without that device.
+pub fn generation_id(vm: &Vm, state: &State) -> Option<String> {
+    if !has_foreign_guest_devices(vm) {
+        return None;
+    }
+    Some(name_based_uuid(state, format!("generation {} {}", vm.identity(), vm.volume.replaced_at).as_bytes()))
+}
+
+pub(super) fn unique_instance_id(vm: &Vm, state: &State) -> String {
+    name_based_uuid(state, vm.identity().to_string().as_bytes())
 }
 
 /// A version 8 UUID (RFC 9562) from the cluster's name and this one.

@@ -1,7 +1,7 @@
 //! Invariants of VMs, their indexes and their address leases.
 
-use super::affinity::AffinityGroup;
-use super::table::VmCounts;
+use super::affinity::{AffinityGroup, memberships};
+use super::table::{VmCounts, published_ports, wait_key};
 use crate::support::check::{Invariant, check_all};
 use crate::support::index::changed;
 use crate::support::message::ERROR_BYTES_MAX;
@@ -42,8 +42,8 @@ pub(crate) fn check_vms(state: &State, before: &State) -> Result<(), String> {
 }
 
 fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
-    let (failed, named) = (vm.actual == ActualState::Failed, vm.name.as_deref());
-    let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
+    let (failed, named) = (vm.power.actual == ActualState::Failed, vm.name.as_deref());
+    let is_running = matches!(vm.power.actual, ActualState::Running | ActualState::Paused);
     let is_recorded = |operation: &Operation| match operation.id {
         Some(id) => state.operations.get(id).is_some_and(|record| record.vm == vm.id && record.ended.is_none()),
         None => !state.rules().tracks_operations(),
@@ -51,49 +51,55 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
     let is_lost = |id: NodeId| state.nodes.get(id).map(|node| node.lease.expired);
     vec![
         ((1..=state.vms.last_id).contains(&vm.id.0), "its id has been allocated"),
-        (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "its state is in the transition table"),
+        (VALID_VM_STATES.contains(&(vm.power.desired, vm.power.actual)), "its state is in the transition table"),
         (
-            (vm.generation == 0) == (vm.actual == ActualState::Defined),
+            (vm.power.generation == 0) == (vm.power.actual == ActualState::Defined),
             "its generation is 0 exactly if it was never started",
         ),
-        (vm.generation > 0 || vm.node.is_none(), "it has no node before its first start"),
-        (vm.node.is_none_or(|n| state.nodes.contains(n)), "its node exists"),
+        (vm.power.generation > 0 || vm.power.node.is_none(), "it has no node before its first start"),
+        (vm.power.node.is_none_or(|n| state.nodes.contains(n)), "its node exists"),
         (
-            vm.node.is_some() || !(vm.is_active() || vm.actual == ActualState::Deleting),
+            vm.power.node.is_some() || !(vm.power.is_active() || vm.power.actual == ActualState::Deleting),
             "an active or deleting VM has a node",
         ),
         (
-            vm.operations.reserved().is_none() || vm.actual == ActualState::Stopping,
+            vm.operations.reserved().is_none() || vm.power.actual == ActualState::Stopping,
             "only a stopping VM has a reservation",
         ),
         (vm.operations.reserved().is_none_or(|n| state.nodes.contains(n)), "its reserved node exists"),
         (
-            vm.actual != ActualState::Waiting
-                || (vm.placement_reason.is_some() && !(vm.is_diskless() && vm.node.is_some())),
+            vm.power.actual != ActualState::Waiting
+                || (vm.power.placement_reason.is_some() && !(vm.spec.is_diskless() && vm.power.node.is_some())),
             "a waiting VM has a reason, and a node only if it is bound to one",
         ),
         (
-            vm.operations.disk_move().is_none_or(|disk| Some(disk.from) != vm.node && state.nodes.contains(disk.from)),
+            vm.operations
+                .disk_move()
+                .is_none_or(|disk| Some(disk.from) != vm.power.node && state.nodes.contains(disk.from)),
             "a disk moves from another node, which exists",
         ),
-        (!vm.volume.is_missing() || !vm.is_active() && !vm.is_diskless(), "it does not run without its volume"),
-        (vm.volume.contents != Contents::Present || vm.node.is_some(), "a volume that is present has a node"),
+        (
+            !vm.volume.is_missing() || !vm.power.is_active() && !vm.spec.is_diskless(),
+            "it does not run without its volume",
+        ),
+        (vm.volume.contents != Contents::Present || vm.power.node.is_some(), "a volume that is present has a node"),
         (vm.operations.iter().is_sorted_by(|a, b| a.work.kind() < b.work.kind()), "it has one operation of a kind"),
         (vm.operations.iter().all(is_recorded), "its operations are recorded as running"),
         (vm.operations.disk_move().is_none() || vm.has_local_disk(), "only a local disk moves"),
-        (vm.volume.shared_storage.is_none() || !vm.is_diskless(), "only a disk is on shared storage"),
+        (vm.volume.shared_storage.is_none() || !vm.spec.is_diskless(), "only a disk is on shared storage"),
         (
             check_storage(&vm.spec, vm.volume.shared_storage.as_ref()).is_ok(),
             "a VM with a local disk does not fail over",
         ),
         (
             vm.operations.migration().is_none()
-                || vm.actual == ActualState::Running && vm.operations.disk_job().is_none(),
+                || vm.power.actual == ActualState::Running && vm.operations.disk_job().is_none(),
             "only a running VM without a disk job migrates",
         ),
         (
-            vm.migration_target()
-                .is_none_or(|to| vm.node != Some(to) && state.nodes.get(to).is_some_and(Node::is_live)),
+            vm.operations
+                .migration_target()
+                .is_none_or(|to| vm.power.node != Some(to) && state.nodes.get(to).is_some_and(Node::is_live)),
             "it migrates to another node, which is live",
         ),
         (
@@ -103,33 +109,42 @@ fn vm_invariants(state: &State, vm: &Vm) -> Vec<Invariant> {
             "it is recovered from a lost node, onto one that is not",
         ),
         (vm.operations.disk_move().is_none() || !is_running, "a running VM has no disk move"),
-        ((vm.run.allocated_bytes > 0) == (vm.run.allocated_cpus > 0), "memory and CPUs are allocated together"),
-        (!vm.is_active() || vm.run.allocated_bytes > 0, "an active VM has memory allocated"),
         (
-            vm.is_active() || vm.retries.due_ms.is_some() || vm.sleeps_reserved() || vm.run.allocated_bytes == 0,
+            (vm.power.run.allocated_bytes > 0) == (vm.power.run.allocated_cpus > 0),
+            "memory and CPUs are allocated together",
+        ),
+        (!vm.power.is_active() || vm.power.run.allocated_bytes > 0, "an active VM has memory allocated"),
+        (
+            vm.power.is_active()
+                || vm.power.retries.due_ms.is_some()
+                || vm.sleeps_reserved()
+                || vm.power.run.allocated_bytes == 0,
             "only an active, retrying or sleeping VM has memory allocated",
         ),
-        (vm.retries.due_ms.is_none() || failed, "only a failed VM is retried"),
-        (!failed || (vm.retries.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),
+        (vm.power.retries.due_ms.is_none() || failed, "only a failed VM is retried"),
+        (!failed || (vm.power.retries.failures > 0 && vm.power.error.is_some()), "a failure is counted and explained"),
         (
-            vm.run.pid.is_none() || is_running || vm.actual == ActualState::Stopping,
+            vm.power.run.pid.is_none() || is_running || vm.power.actual == ActualState::Stopping,
             "only a VM with a process has a pid",
         ),
-        (!is_running || (vm.run.pid.is_some() && vm.run.started.is_some()), "a running VM has a pid and a start time"),
-        (vm.run.has_any_agent() <= vm.run.started.is_some(), "only a started guest is ready"),
-        (!(vm.run.guest_ready && vm.run.has_qemu_ga), "its own agent takes the place of qemu-guest-agent"),
         (
-            vm.health.as_ref().is_none_or(|health| vm.health() == Some(health.state)),
+            !is_running || (vm.power.run.pid.is_some() && vm.power.run.started.is_some()),
+            "a running VM has a pid and a start time",
+        ),
+        (vm.power.run.has_any_agent() <= vm.power.run.started.is_some(), "only a started guest is ready"),
+        (!(vm.power.run.guest_ready && vm.power.run.has_qemu_ga), "its own agent takes the place of qemu-guest-agent"),
+        (
+            vm.power.health.as_ref().is_none_or(|health| vm.health() == Some(health.state)),
             "only a running VM with checks has a known health",
         ),
         (vm.ip.is_some(), "it has an address until it is removed"),
         (named.is_none_or(|n| name::check(n).is_ok()), "its name is legal"),
-        (named.is_none() || vm.actual != ActualState::Deleting, "its name is released when deletion starts"),
+        (named.is_none() || vm.power.actual != ActualState::Deleting, "its name is released when deletion starts"),
         (
             vm.spec.check().is_ok() && (vm.spec.is_ejected() || state.images.named(&vm.spec.image).is_some()),
             "its spec is within bounds",
         ),
-        (vm.error.as_ref().is_none_or(|e| e.len() <= ERROR_BYTES_MAX), "its error is bounded"),
+        (vm.power.error.as_ref().is_none_or(|e| e.len() <= ERROR_BYTES_MAX), "its error is bounded"),
         (vm.version > 0 && vm.history.is_well_formed(state.seq), "its history is well-formed"),
         (
             vm.changed_seq <= state.seq && vm.changed <= state.now && vm.created <= vm.changed,
@@ -160,13 +175,13 @@ pub(crate) fn check_vm_indexes(vms: &Vms) -> Result<(), String> {
     let named = || vms.iter().filter_map(|vm| Some((vm.name.clone()?, vm.id)));
     let names: OrdMap<Arc<str>, VmId> = named().collect();
     let mut groups: OrdMap<AffinityGroup, OrdMap<NodeId, u64>> = OrdMap::new();
-    for (group, node) in vms.iter().flat_map(|vm| vm.memberships()) {
+    for (group, node) in vms.iter().flat_map(|vm| memberships(vm)) {
         *groups.entry(group).or_default().entry(node).or_default() += 1;
     }
-    let placed = vms.iter().filter_map(|vm| Some((vm.node?, vm.id))).collect();
+    let placed = vms.iter().filter_map(|vm| Some((vm.power.node?, vm.id))).collect();
     let leaving = vms.iter().filter_map(|vm| Some((vm.operations.disk_move()?.from, vm.id))).collect();
-    let waiting = vms.iter().filter_map(|vm| vm.wait_key()).collect();
-    let ports = vms.iter().flat_map(|vm| vm.published_ports()).collect();
+    let waiting = vms.iter().filter_map(|vm| wait_key(vm)).collect();
+    let ports = vms.iter().flat_map(|vm| published_ports(vm)).collect();
     let are_ports_exclusive = vms.iter().all(|vm| vms.check_ports_free(vm.id, &vm.spec.publish).is_ok());
     let invariants = [
         (names.len() == named().count(), "VM names are unique"),

@@ -5,10 +5,11 @@
 
 use super::ServiceStatus;
 use super::boot::check_boot;
+use super::service::usable_secrets;
 use crate::job::spec::JobSecret;
 use crate::rules::Rules;
 use crate::transaction::Transaction;
-use crate::{DiskJob, Snapshot, SnapshotId, State, Vm, VmReport, VmSpec};
+use crate::{Boot, DiskJob, Snapshot, SnapshotId, State, Vm, VmDraft, VmReport, VmSpec};
 use blixard_text::Refusal;
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -52,30 +53,28 @@ impl LastBoot {
 }
 
 impl Vm {
+    /// The secrets whose earlier values the service still has.
+    pub(super) fn rotated_secrets(&self, state: &State) -> Vec<&JobSecret> {
+        let has_values = self.power.run.guest_ready || self.power.has_suspended_memory();
+        let Some(boot) = self.boot.last_boot.as_ref().filter(|_| has_values) else { return Vec::new() };
+        let is_rotated = |used: &&JobSecret| {
+            // With hosts, the gateway puts the current value into each request.
+            let secret = state.secrets.named(&used.name).filter(|secret| secret.hosts.is_empty());
+            secret.zip(boot.secret_versions.get(&used.name)).is_some_and(|(secret, given)| secret.version != *given)
+        };
+        self.spec.service.secrets.iter().filter(is_rotated).collect()
+    }
+
+    /// The image that it gets when its revert has succeeded.
+    pub(super) fn image_after_revert(&self) -> Option<&str> {
+        let DiskJob::Revert(id) = self.operations.disk_job()? else { return None };
+        self.volume.snapshot(id).filter(|snapshot| snapshot.reverts_image)?.image()
+    }
+}
+
+impl Boot {
     pub(super) fn last_boot_mut(&mut self) -> &mut LastBoot {
         Arc::make_mut(self.last_boot.get_or_insert_default())
-    }
-
-    /// Called before the report takes effect.
-    pub(super) fn record_boot(&mut self, state: &State, report: &VmReport) {
-        if !self.is_container() || !state.rules().records_last_boot() {
-            return;
-        }
-        match report {
-            // The guest asks for its secrets next. One that resumes has them in its memory.
-            VmReport::GuestReady if !self.run.guest_ready && self.run.resumed.is_none() => self.record_secrets(state),
-            VmReport::Service(ServiceStatus::Preparing) => self.record_secrets(state),
-            VmReport::Service(ServiceStatus::Running { .. }) => {
-                self.last_boot_mut().image = self.current_image(state);
-                self.last_boot_mut().is_outdated = false;
-            }
-            _ => {}
-        }
-    }
-
-    fn record_secrets(&mut self, state: &State) {
-        let secrets = self.usable_secrets().into_iter().filter_map(|used| state.secrets.named(&used.name));
-        self.last_boot_mut().secret_versions = secrets.map(|secret| (secret.name.clone(), secret.version)).collect();
     }
 
     pub(crate) fn outdate_last_boot(&mut self, rules: Rules) {
@@ -89,79 +88,88 @@ impl Vm {
     pub fn last_mounted(&self) -> &[String] {
         self.last_boot.as_ref().filter(|boot| !boot.is_outdated).map_or(&[], |boot| &boot.mounted)
     }
+}
 
-    fn current_image(&self, state: &State) -> Option<BootedImage> {
-        let image = state.images.named(&self.effective_spec().image)?;
-        Some(BootedImage { name: image.name.clone(), sha256: image.sha256.clone() })
-    }
-
-    /// The secrets whose earlier values the service still has.
-    pub(super) fn rotated_secrets(&self, state: &State) -> Vec<&JobSecret> {
-        let has_values = self.run.guest_ready || self.has_suspended_memory();
-        let Some(boot) = self.last_boot.as_ref().filter(|_| has_values) else { return Vec::new() };
-        let is_rotated = |used: &&JobSecret| {
-            // With hosts, the gateway puts the current value into each request.
-            let secret = state.secrets.named(&used.name).filter(|secret| secret.hosts.is_empty());
-            secret.zip(boot.secret_versions.get(&used.name)).is_some_and(|(secret, given)| secret.version != *given)
-        };
-        self.spec.service.secrets.iter().filter(is_rotated).collect()
-    }
-
-    pub(crate) fn last_boot_for_snapshot(&self, state: &State) -> Option<Arc<LastBoot>> {
-        if !self.is_container() || !state.rules().records_last_boot() {
-            return None;
+impl VmDraft {
+    /// Called before the report takes effect.
+    pub(super) fn record_boot(&mut self, state: &State, report: &VmReport) {
+        if !self.boot.is_container() || !state.rules().records_last_boot() {
+            return;
         }
-        let mut boot = self.last_boot.clone().unwrap_or_default();
-        // The image of a stopped VM may have been set since its last boot.
-        let is_image_certain = self.first_image.is_none() || self.is_ready();
-        if boot.image.is_none() && is_image_certain {
-            Arc::make_mut(&mut boot).image = self.current_image(state);
-        }
-        Some(boot)
-    }
-
-    /// Its spec after `revert with-image=yes`.
-    pub(crate) fn spec_with_image_of(&self, tx: &Transaction<'_>, snapshot: &Snapshot) -> Result<VmSpec, Refusal> {
-        let Some(BootedImage { name, sha256 }) = snapshot.booted_image() else {
-            if self.boot.is_some() && self.first_image.is_none() {
-                // It has never had another image.
-                return Ok(VmSpec::clone(&self.spec));
+        match report {
+            // The guest asks for its secrets next. One that resumes has them in its memory.
+            VmReport::GuestReady if !self.power.run.guest_ready && self.power.run.resumed.is_none() => {
+                record_secrets(self, state)
             }
-            return Err(Refusal::invalid(format!(
-                "invalid with-image=yes: snapshot '{}' has no record of its image; set image=, and leave this out",
-                snapshot.name
-            )));
-        };
-        if tx.state.images.named(name).is_none_or(|image| image.sha256 != *sha256) {
-            return Err(Refusal::not_found(format!(
-                "the image '{name}' that snapshot '{}' was taken with was not found; import it again, or set image= \
-                 and revert without it",
-                snapshot.name
-            )));
+            VmReport::Service(ServiceStatus::Preparing) => record_secrets(self, state),
+            VmReport::Service(ServiceStatus::Running { .. }) => {
+                self.boot.last_boot_mut().image = current_image(self, state);
+                self.boot.last_boot_mut().is_outdated = false;
+            }
+            _ => {}
         }
-        let spec = VmSpec { image: name.clone(), ..VmSpec::clone(&self.spec) };
-        check_boot(tx.state, &spec, self.boot.as_deref())?;
-        tx.check_spec_rights(Some(&self.spec), &spec)?;
-        Ok(spec)
-    }
-
-    /// The image that it gets when its revert has succeeded.
-    pub(super) fn image_after_revert(&self) -> Option<&str> {
-        let DiskJob::Revert(id) = self.operations.disk_job()? else { return None };
-        self.volume.snapshot(id).filter(|snapshot| snapshot.reverts_image)?.image()
     }
 
     /// The disks have been reverted. Until now, the snapshot's image must not have opened the newer data.
     pub(crate) fn revert_last_boot(&mut self, id: SnapshotId, rules: Rules) {
-        let Some(snapshot) = self.volume.snapshot(id).filter(|snapshot| snapshot.last_boot.is_some()) else {
-            return self.outdate_last_boot(rules);
+        let vm: &mut Vm = self;
+        let Some(snapshot) = vm.volume.snapshot(id).filter(|snapshot| snapshot.last_boot.is_some()) else {
+            return vm.boot.outdate_last_boot(rules);
         };
-        self.last_boot.clone_from(&snapshot.last_boot);
+        vm.boot.last_boot.clone_from(&snapshot.last_boot);
         let Some(image) = snapshot.image().filter(|_| snapshot.reverts_image) else { return };
-        for spec in self.run.started_spec.iter_mut().chain([&mut self.spec]) {
+        for spec in vm.power.run.started_spec.iter_mut().chain([&mut vm.spec]) {
             image.clone_into(&mut Arc::make_mut(spec).image);
         }
     }
+}
+
+fn record_secrets(vm: &mut VmDraft, state: &State) {
+    let secrets = usable_secrets(vm).into_iter().filter_map(|used| state.secrets.named(&used.name));
+    vm.boot.last_boot_mut().secret_versions = secrets.map(|secret| (secret.name.clone(), secret.version)).collect();
+}
+
+fn current_image(vm: &Vm, state: &State) -> Option<BootedImage> {
+    let image = state.images.named(&vm.effective_spec().image)?;
+    Some(BootedImage { name: image.name.clone(), sha256: image.sha256.clone() })
+}
+
+pub(crate) fn last_boot_for_snapshot(vm: &Vm, state: &State) -> Option<Arc<LastBoot>> {
+    if !vm.boot.is_container() || !state.rules().records_last_boot() {
+        return None;
+    }
+    let mut boot = vm.boot.last_boot.clone().unwrap_or_default();
+    // The image of a stopped VM may have been set since its last boot.
+    let is_image_certain = vm.boot.first_image.is_none() || vm.is_ready();
+    if boot.image.is_none() && is_image_certain {
+        Arc::make_mut(&mut boot).image = current_image(vm, state);
+    }
+    Some(boot)
+}
+
+/// Its spec after `revert with-image=yes`.
+pub(crate) fn spec_with_image_of(vm: &Vm, tx: &Transaction<'_>, snapshot: &Snapshot) -> Result<VmSpec, Refusal> {
+    let Some(BootedImage { name, sha256 }) = snapshot.booted_image() else {
+        if vm.boot.image.is_some() && vm.boot.first_image.is_none() {
+            // It has never had another image.
+            return Ok(VmSpec::clone(&vm.spec));
+        }
+        return Err(Refusal::invalid(format!(
+            "invalid with-image=yes: snapshot '{}' has no record of its image; set image=, and leave this out",
+            snapshot.name
+        )));
+    };
+    if tx.state.images.named(name).is_none_or(|image| image.sha256 != *sha256) {
+        return Err(Refusal::not_found(format!(
+            "the image '{name}' that snapshot '{}' was taken with was not found; import it again, or set image= \
+             and revert without it",
+            snapshot.name
+        )));
+    }
+    let spec = VmSpec { image: name.clone(), ..VmSpec::clone(&vm.spec) };
+    check_boot(tx.state, &spec, vm.boot.image.as_deref())?;
+    tx.check_spec_rights(Some(&vm.spec), &spec)?;
+    Ok(spec)
 }
 
 impl Snapshot {

@@ -3,7 +3,7 @@
 use super::table::VmCounts;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Moment;
-use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, Vms};
+use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, VmDraft, Vms};
 use blixard_ipam::Ipam;
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
@@ -16,19 +16,19 @@ impl Vms {
         self.groups = OrdMap::new();
         let all = self.all.clone();
         for vm in all.values() {
-            let old_node = vm.disk_node().or(vm.node).and_then(|id| old_nodes.get(id));
-            let mut vm = Vm::clone(vm);
+            let old_node = vm.disk_node().or(vm.power.node).and_then(|id| old_nodes.get(id));
+            let mut vm = VmDraft::of(vm);
             vm.abandon_operations("the cluster was restored from a backup");
             operations.follow(&mut vm, at);
-            vm.recovery.take_if(|record| !record.is_done());
+            vm.recovery.record.take_if(|record| !record.is_done());
             // The deadline may have been lifted after the backup.
             if vm.expires_at_ms.take().is_some() {
                 Arc::make_mut(&mut vm.spec).expires_ms = None;
             }
-            vm.resume.take_if(|resume| resume.cause != crate::ResumeCause::Suspend);
+            vm.power.resume.take_if(|resume| resume.cause != crate::ResumeCause::Suspend);
             // It may be running in the old cluster.
             vm.forbid_wake();
-            if vm.actual == ActualState::Deleting {
+            if vm.power.actual == ActualState::Deleting {
                 // It has no resources in this cluster, so the deletion is complete.
                 self.all.remove(&vm.id);
                 self.index_ports(Some(&vm), None);
@@ -36,15 +36,15 @@ impl Vms {
                 continue;
             }
             // Even a disk that did not exist may have been created after the backup.
-            if !vm.is_diskless() {
-                let may_be_blank = old_node.is_none() && vm.error.is_none();
+            if !vm.spec.is_diskless() {
+                let may_be_blank = old_node.is_none() && vm.power.error.is_none();
                 vm.mark_missing(may_be_blank, at);
             }
             if old_node.is_some() || would_autostart(&vm) {
                 let event = detach_from_old_node(&mut vm, old_node.map(|node| node.name.as_str()));
                 vm.record_change(seq, now, &event);
             }
-            self.all.insert(vm.id, Arc::new(vm));
+            self.all.insert(vm.id, Arc::new(vm.0));
         }
         self.counts = VmCounts::of(self);
     }
@@ -52,12 +52,12 @@ impl Vms {
 
 /// True if the VM would be started automatically.
 fn would_autostart(vm: &Vm) -> bool {
-    matches!(vm.desired, DesiredState::Running | DesiredState::Paused)
-        && (vm.actual != ActualState::Failed || vm.retries.due_ms.is_some())
+    matches!(vm.power.desired, DesiredState::Running | DesiredState::Paused)
+        && (vm.power.actual != ActualState::Failed || vm.power.retries.due_ms.is_some())
 }
 
 /// Detaches a VM from its old node and releases its resources.
-fn detach_from_old_node(vm: &mut Vm, old_node: Option<&str>) -> EventKind {
+fn detach_from_old_node(vm: &mut VmDraft, old_node: Option<&str>) -> EventKind {
     let autostart = would_autostart(vm);
     let location =
         old_node.map_or("it was waiting for capacity".to_owned(), |old_node| format!("it was on node '{old_node}'"));
@@ -70,15 +70,15 @@ fn detach_from_old_node(vm: &mut Vm, old_node: Option<&str>) -> EventKind {
         if autostart { ": make sure that it is not running in the old cluster, then start or delete it" } else { "" };
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     vm.vacate_node();
-    (vm.error, vm.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);
+    (vm.power.error, vm.power.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);
     if autostart {
-        vm.actual = ActualState::Failed;
-        vm.retries.failures = vm.retries.failures.max(1);
+        vm.power.actual = ActualState::Failed;
+        vm.power.retries.failures = vm.power.retries.failures.max(1);
         return EventKind::failed(&message);
     }
-    if vm.is_active() {
+    if vm.power.is_active() {
         // It was being stopped.
-        vm.actual = ActualState::Stopped;
+        vm.power.actual = ActualState::Stopped;
     }
     EventKind::trouble(&message)
 }

@@ -1,14 +1,16 @@
 //! The service in a container's VM: its status, its volumes and secrets, and changes of its image.
 
-use super::VmTransition;
 use super::spec::Mount;
+use super::{VmTransition, check_unprotected};
 use crate::backup::RESTORED_CONTAINER;
 use crate::job::spec::JobSecret;
 use crate::operation::Work;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::volume::named::attach::attach;
-use crate::{ActualState, ContainerInfo, EventKind, HealthCheck, Image, NamedVolume, State, Vm, VmSpec};
+use crate::{
+    ActualState, Boot, ContainerInfo, EventKind, HealthCheck, Image, NamedVolume, Power, State, Vm, VmDraft, VmSpec,
+};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -30,24 +32,15 @@ pub enum ServiceStatus {
 }
 
 impl Vm {
+    /// The name of the image that its disk was made from.
+    pub fn first_image(&self) -> &str {
+        self.boot.first_image.as_deref().unwrap_or(&self.spec.image)
+    }
+}
+
+impl Power {
     pub fn is_preparing_service(&self) -> bool {
         self.run.guest_ready && self.run.service.as_deref() == Some(&ServiceStatus::Preparing)
-    }
-
-    /// `preparing`, `starting`, `running`, `failed` or `restarting`. None if the VM is off, or is no container's.
-    pub fn service_state(&self) -> Option<&'static str> {
-        if !self.is_container() || !self.is_active() && self.retries.due_ms.is_none() {
-            return None;
-        }
-        match self.run.service.as_deref().filter(|_| self.run.guest_ready) {
-            Some(ServiceStatus::Running { is_steady: true, .. }) => Some("running"),
-            // It was started under older rules.
-            None if self.run.guest_ready => Some("running"),
-            _ if self.retries.failures > 0 => Some("restarting"),
-            Some(ServiceStatus::Running { .. }) => Some("starting"),
-            Some(ServiceStatus::Failed(_)) => Some("failed"),
-            Some(ServiceStatus::Preparing) | None => Some("preparing"),
-        }
     }
 
     /// Like the report `GuestReady`, for a guest that waits for its settings next.
@@ -64,71 +57,86 @@ impl Vm {
         }
         VmTransition::Changed(EventKind::GuestReady { generation: self.generation })
     }
+}
 
+impl VmDraft {
     pub(super) fn service_reported(&mut self, status: &ServiceStatus) -> VmTransition {
         let status = match status {
             ServiceStatus::Failed(reason) => ServiceStatus::Failed(truncate_message(reason, ERROR_BYTES_MAX)),
             other => other.clone(),
         };
-        if !self.run.guest_ready || self.run.service.as_deref() == Some(&status) {
+        if !self.power.run.guest_ready || self.power.run.service.as_deref() == Some(&status) {
             return VmTransition::Unchanged;
         }
         if let ServiceStatus::Running { with_data, .. } = &status {
             let mounted = self.effective_spec().service.mounts.iter().map(|mount| mount.path.clone()).collect();
-            let boot = self.last_boot_mut();
+            let boot = self.boot.last_boot_mut();
             boot.mounted = mounted;
             boot.with_data.clone_from(with_data);
         }
-        let was_restarting = self.service_state() == Some("restarting");
-        self.run.service = Some(Arc::new(status));
-        let state = self.service_state().unwrap_or_default();
-        if was_restarting && state == "running" && self.actual == ActualState::Running {
-            self.error = None;
+        let was_restarting = service_state(self) == Some("restarting");
+        self.power.run.service = Some(Arc::new(status));
+        let state = service_state(self).unwrap_or_default();
+        if was_restarting && state == "running" && self.power.actual == ActualState::Running {
+            self.power.error = None;
         }
         VmTransition::Changed(EventKind::Service(state.into()))
     }
+}
 
-    /// Those that it was started with. One that has been removed or replaced is gone at once.
-    pub fn usable_secrets(&self) -> Vec<JobSecret> {
-        let started = &self.effective_spec().service.secrets;
-        let mut secrets = self.spec.service.secrets.to_vec();
-        secrets.retain(|secret| started.iter().any(|started| started.variable == secret.variable));
-        secrets
-    }
-
-    /// The name of the image that its disk was made from.
-    pub fn first_image(&self) -> &str {
-        self.first_image.as_deref().unwrap_or(&self.spec.image)
-    }
-
+impl Boot {
     /// The image that the guest must switch to with this spec, unless it has. None if it runs what its disk has.
     pub fn system_image<'s>(&self, spec: &'s VmSpec) -> Option<&'s str> {
         (self.first_image.is_some() && spec.image != RESTORED_CONTAINER).then_some(&spec.image)
     }
+}
 
-    /// True if the guest of an older `tiny` would ignore some of its settings.
-    pub fn needs_supervisor(&self) -> bool {
-        let service = &self.effective_spec().service;
-        self.first_image.is_some()
-            || service.container_attribute().is_some()
-            || !service.env.is_empty()
-            || !service.secrets.is_empty()
+/// `preparing`, `starting`, `running`, `failed` or `restarting`. None if the VM is off, or is no container's.
+pub fn service_state(vm: &Vm) -> Option<&'static str> {
+    if !vm.boot.is_container() || !vm.power.is_active() && vm.power.retries.due_ms.is_none() {
+        return None;
     }
+    match vm.power.run.service.as_deref().filter(|_| vm.power.run.guest_ready) {
+        Some(ServiceStatus::Running { is_steady: true, .. }) => Some("running"),
+        // It was started under older rules.
+        None if vm.power.run.guest_ready => Some("running"),
+        _ if vm.power.retries.failures > 0 => Some("restarting"),
+        Some(ServiceStatus::Running { .. }) => Some("starting"),
+        Some(ServiceStatus::Failed(_)) => Some("failed"),
+        Some(ServiceStatus::Preparing) | None => Some("preparing"),
+    }
+}
 
-    /// A `VOLUME` whose data is, or may be, on the first disk.
-    fn unmounted_data(&self, state: &State, next_image: &str) -> Option<String> {
-        if self.node.is_none() && self.generation == 0 {
-            // It has no disk yet.
-            return None;
-        }
-        let places = self.last_boot.clone().unwrap_or_default();
-        if let Some(dirs) = &places.with_data {
-            return dirs.first().cloned();
-        }
-        // The next image is usually another version of the same service.
-        let image = state.container_info(&self.effective_spec().image).or(state.container_info(next_image))?;
-        image.volumes.iter().find(|dir| !places.mounted.iter().any(|path| Path::new(dir).starts_with(path))).cloned()
+/// Those that it was started with. One that has been removed or replaced is gone at once.
+pub fn usable_secrets(vm: &Vm) -> Vec<JobSecret> {
+    let started = &vm.effective_spec().service.secrets;
+    let mut secrets = vm.spec.service.secrets.to_vec();
+    secrets.retain(|secret| started.iter().any(|started| started.variable == secret.variable));
+    secrets
+}
+
+/// True if the guest of an older `tiny` would ignore some of its settings.
+pub fn needs_supervisor(vm: &Vm) -> bool {
+    let service = &vm.effective_spec().service;
+    vm.boot.first_image.is_some()
+        || service.container_attribute().is_some()
+        || !service.env.is_empty()
+        || !service.secrets.is_empty()
+}
+
+/// A `VOLUME` whose data is, or may be, on the first disk.
+fn unmounted_data(vm: &Vm, state: &State, next_image: &str) -> Option<String> {
+    if vm.power.node.is_none() && vm.power.generation == 0 {
+        // It has no disk yet.
+        return None;
     }
+    let places = vm.boot.last_boot.clone().unwrap_or_default();
+    if let Some(dirs) = &places.with_data {
+        return dirs.first().cloned();
+    }
+    // The next image is usually another version of the same service.
+    let image = state.container_info(&vm.effective_spec().image).or(state.container_info(next_image))?;
+    image.volumes.iter().find(|dir| !places.mounted.iter().any(|path| Path::new(dir).starts_with(path))).cloned()
 }
 
 impl State {
@@ -150,7 +158,8 @@ impl State {
     }
 
     pub fn volume_of_mount(&self, vm: &Vm, mount: &Mount) -> Option<&NamedVolume> {
-        self.volumes.get(vm.plugs.iter().filter(|plug| plug.name() == mount.volume).find_map(|plug| plug.volume())?)
+        self.volumes
+            .get(vm.devices.plugs.iter().filter(|plug| plug.name() == mount.volume).find_map(|plug| plug.volume())?)
     }
 
     /// The `VOLUME`s of the spec's image that have no mount.
@@ -207,13 +216,13 @@ pub(crate) fn with_permitted_secrets(tx: &Transaction<'_>, owner: &str, mut spec
 }
 
 /// Attaches the volumes of `mount=` that the VM lacks.
-pub(super) fn attach_mounts(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<(), Refusal> {
+pub(super) fn attach_mounts(tx: &mut Transaction<'_>, vm: &mut VmDraft) -> Result<(), Refusal> {
     for mount in &vm.spec.clone().service.mounts {
-        if vm.has_serial(&mount.volume) {
+        if vm.devices.has_serial(&mount.volume) {
             continue;
         }
         let volume = tx.state.volumes.existing_named(&mount.volume)?;
-        if let Some(plug) = vm.plug_of(volume.id) {
+        if let Some(plug) = vm.devices.plug_of(volume.id) {
             let (serial, path) = (plug.name(), &mount.path);
             return Err(Refusal::invalid(format!(
                 "invalid mount={mount}: the VM knows that volume by the serial '{serial}'; use mount={serial}:{path}"
@@ -226,7 +235,7 @@ pub(super) fn attach_mounts(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<(),
 }
 
 /// `set image=` for the VM of a container image.
-pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool) -> Result<(), Refusal> {
+pub(super) fn change_image(state: &State, vm: &mut VmDraft, image: &str, force: bool) -> Result<(), Refusal> {
     if !state.images.named(image).is_some_and(Image::is_container) {
         return Err(Refusal::invalid(format!(
             "invalid image={image}: the VM of a container image can change only to another one; create a new VM"
@@ -235,8 +244,8 @@ pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool)
     // A restore names the image that the saved VM had, and taking back a pending change loses nothing.
     let is_restored = vm.operations.iter().any(|one| matches!(&one.work, Work::Restore(restore) if restore.is_new));
     if !is_restored && vm.effective_spec().image != image {
-        vm.check_unprotected()?;
-        if let Some(dir) = vm.unmounted_data(state, image).filter(|_| !force) {
+        check_unprotected(vm)?;
+        if let Some(dir) = unmounted_data(vm, state, image).filter(|_| !force) {
             return Err(Refusal::busy(format!(
                 "{} is busy: its data in {dir} would stay behind; first start it with mount+=VOLUME:{dir}, which \
                  copies the data to a blank volume, or use 'set image={image} force=yes'",
@@ -244,6 +253,6 @@ pub(super) fn change_image(state: &State, vm: &mut Vm, image: &str, force: bool)
             )));
         }
     }
-    vm.first_image = Some(vm.first_image().into());
+    vm.boot.first_image = Some(vm.first_image().into());
     Ok(())
 }

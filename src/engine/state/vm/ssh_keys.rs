@@ -3,7 +3,7 @@
 
 use super::VmTransition;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
-use crate::{ActualState, EventKind, Vm};
+use crate::{ActualState, Boot, EventKind, VmDraft};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -30,18 +30,20 @@ impl SshKeyChanges {
     }
 }
 
-impl Vm {
+impl VmDraft {
     pub(crate) fn track_ssh_keys(&mut self, before: &[String]) {
-        if before == self.spec.ssh_keys || self.actual == ActualState::Defined {
+        if before == self.spec.ssh_keys || self.power.actual == ActualState::Defined {
             return;
         }
-        let earlier = self.ssh_key_changes.take().unwrap_or_default();
+        let earlier = self.boot.ssh_key_changes.take().unwrap_or_default();
         let removed = before.iter().chain(&earlier.removed).filter(|key| !self.spec.ssh_keys.contains(key));
         let removed = removed.take(REMOVED_MAX).cloned().collect();
-        self.ssh_key_changes =
+        self.boot.ssh_key_changes =
             Some(Arc::new(SshKeyChanges { round: earlier.round.wrapping_add(1), removed, outcome: None }));
     }
+}
 
+impl Boot {
     pub(super) fn ssh_keys_reported(&mut self, round: u32, error: &str) -> VmTransition {
         let outcome = Some(truncate_message(error, ERROR_BYTES_MAX));
         match &mut self.ssh_key_changes {

@@ -1,6 +1,7 @@
 //! `after=`: the order in which VMs start. The VM's node does the waiting.
 
-use crate::{AccessTarget, ActualState, HealthState, Node, Permission, State, Vm, VmId, VmSpec};
+use super::service::service_state;
+use crate::{AccessTarget, ActualState, HealthState, Node, Permission, State, Vm, VmDraft, VmId, VmSpec};
 use blixard_text::Refusal;
 use std::collections::BTreeSet;
 
@@ -51,11 +52,11 @@ impl Vm {
     /// The name of a VM that its start has to wait for.
     pub fn awaited_vm(&self, state: &State) -> Option<&str> {
         // Saved memory has a guest that has started already.
-        if self.retries.is_failing_over || self.resume.is_some() {
+        if self.power.retries.is_failing_over || self.power.resume.is_some() {
             return None;
         }
         let mut names = self.spec.service.after.iter().map(String::as_str);
-        names.find(|name| state.predecessor(&self.owner, name).is_some_and(|other| !other.is_serving(state)))
+        names.find(|name| state.predecessor(&self.owner, name).is_some_and(|other| !is_serving(other, state)))
     }
 
     /// True if a VM that its start has to wait for, directly or through others, is being recovered. That can take
@@ -65,32 +66,34 @@ impl Vm {
         let mut pending = vec![self];
         while let Some(vm) = pending.pop() {
             for other in vm.spec.service.after.iter().filter_map(|name| state.predecessor(&vm.owner, name)) {
-                if other.awaits_recovery() {
+                if other.recovery.awaits_recovery() {
                     return true;
                 }
-                if other.actual == ActualState::Starting && seen.insert(other.id) {
+                if other.power.actual == ActualState::Starting && seen.insert(other.id) {
                     pending.push(other);
                 }
             }
         }
         false
     }
+}
 
-    fn is_serving(&self, state: &State) -> bool {
-        let has_live_node = self.node.and_then(|id| state.nodes.get(id)).is_some_and(Node::is_live);
-
-        if self.actual != ActualState::Running || !has_live_node {
-            return false;
-        }
-        match self.health() {
-            Some(health) => matches!(health, HealthState::Healthy | HealthState::Degraded),
-            None => self.is_ready() && matches!(self.service_state(), None | Some("running")),
-        }
-    }
-
+impl VmDraft {
     /// Makes its next start skip the wait.
     pub(super) fn begin_failover(&mut self) {
         // Older formats cannot store the flag, and have no `after=`.
-        self.retries.is_failing_over = !self.spec.service.after.is_empty();
+        self.power.retries.is_failing_over = !self.spec.service.after.is_empty();
+    }
+}
+
+fn is_serving(vm: &Vm, state: &State) -> bool {
+    let has_live_node = vm.power.node.and_then(|id| state.nodes.get(id)).is_some_and(Node::is_live);
+
+    if vm.power.actual != ActualState::Running || !has_live_node {
+        return false;
+    }
+    match vm.health() {
+        Some(health) => matches!(health, HealthState::Healthy | HealthState::Degraded),
+        None => vm.is_ready() && matches!(service_state(vm), None | Some("running")),
     }
 }

@@ -1,14 +1,14 @@
 //! The VMs of the cluster and their indexes.
 
 use super::WaitKey;
-use super::affinity::AffinityGroup;
+use super::affinity::{AffinityGroup, group_nodes, memberships};
 use super::device::Mac;
 use crate::support::index::{Counts, Sums, differences, update_index};
 use crate::support::sub_state::stored_as;
 use crate::transaction::context::Context;
 use crate::user::usage::{Usage, UsageByOwner};
 use crate::volume::snapshot::Template;
-use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Vm, VmId};
+use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Vm, VmDraft, VmId};
 use blixard_text::{Refusal, name};
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
@@ -66,9 +66,9 @@ impl VmCounts {
     }
 
     fn update(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        self.by_state.update(old.map(|vm| vm.actual), new.map(|vm| vm.actual));
+        self.by_state.update(old.map(|vm| vm.power.actual), new.map(|vm| vm.power.actual));
         self.by_health.update(old.and_then(Vm::health), new.and_then(Vm::health));
-        self.by_node.update(old.and_then(|vm| vm.node), new.and_then(|vm| vm.node));
+        self.by_node.update(old.and_then(|vm| vm.power.node), new.and_then(|vm| vm.power.node));
         let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
         self.by_clone_source.update(old.and_then(source), new.and_then(source));
         self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
@@ -76,10 +76,10 @@ impl VmCounts {
             old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
             new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
         }
-        for (host, _) in old.into_iter().flat_map(Vm::hosts) {
+        for (host, _) in old.into_iter().flat_map(hosts) {
             self.by_host.remove(&host);
         }
-        self.by_host.extend(new.into_iter().flat_map(Vm::hosts));
+        self.by_host.extend(new.into_iter().flat_map(hosts));
         let hostdevs = |vm: &Vm| Vec::from_iter(vm.hostdevs().map(|name| (name.to_owned(), vm.id)));
         for key in old.into_iter().flat_map(hostdevs) {
             self.by_hostdev.remove(&key);
@@ -99,10 +99,10 @@ impl VmCounts {
         update_index(&mut self.missing, old.and_then(missing), new.and_then(missing));
         let expiring = |vm: &Vm| Some((vm.expires_at_ms?, vm.id));
         update_index(&mut self.expiring, old.and_then(expiring), new.and_then(expiring));
-        self.by_template.update(old.and_then(Vm::template), new.and_then(Vm::template));
-        let local = |vm: &Vm| Some((vm.node.filter(|_| vm.has_local_disk())?, vm.volume.stored_snapshot_bytes()));
+        self.by_template.update(old.and_then(|vm| vm.power.template()), new.and_then(|vm| vm.power.template()));
+        let local = |vm: &Vm| Some((vm.power.node.filter(|_| vm.has_local_disk())?, vm.volume.stored_snapshot_bytes()));
         self.snapshot_bytes.update(old.and_then(local), new.and_then(local));
-        let shared = |vm: &Vm| Some((vm.node.and(vm.volume.shared_storage.clone())?, vm.volume_bytes()));
+        let shared = |vm: &Vm| Some((vm.power.node.and(vm.volume.shared_storage.clone())?, vm.volume_bytes()));
         self.shared_bytes.update(old.and_then(shared), new.and_then(shared));
     }
 }
@@ -175,12 +175,12 @@ impl Vms {
 
     /// The VMs that are migrating to a node, in id order.
     pub fn migrating_to(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
-        self.migrating().filter(move |vm| vm.migration_target() == Some(node))
+        self.migrating().filter(move |vm| vm.operations.migration_target() == Some(node))
     }
 
     /// The VMs that are migrating from a node, in id order.
     pub fn migrating_from(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
-        self.migrating().filter(move |vm| vm.node == Some(node))
+        self.migrating().filter(move |vm| vm.power.node == Some(node))
     }
 
     fn migrating(&self) -> impl Iterator<Item = &Arc<Vm>> {
@@ -335,7 +335,7 @@ impl Vms {
         let all = self.groups.get(group).and_then(|nodes| nodes.get(&node)).copied().unwrap_or_default();
         // Subtract the stored version of the VM, which is the one that was counted.
         let own = self.all.get(&vm.id).filter(|stored| AffinityGroup::of(stored).any(|of| of == *group));
-        all.saturating_sub(own.map_or(0, |own| own.group_nodes().filter(|id| *id == node).count() as u64))
+        all.saturating_sub(own.map_or(0, |own| group_nodes(own).filter(|id| *id == node).count() as u64))
     }
 
     /// The nodes that have members of the group.
@@ -401,9 +401,9 @@ impl Vms {
 
     /// Updates the indexes of waiting VMs, VMs by node and outgoing disk copies.
     fn index_placement(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        let waits = |vm: Option<&Vm>| vm.and_then(Vm::wait_key);
+        let waits = |vm: Option<&Vm>| vm.and_then(wait_key);
         update_index(&mut self.waiting, waits(old), waits(new));
-        let placed = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.node?, vm.id)));
+        let placed = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.power.node?, vm.id)));
         update_index(&mut self.placed, placed(old), placed(new));
         let leaves = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.operations.disk_move()?.from, vm.id)));
         update_index(&mut self.disks_leaving, leaves(old), leaves(new));
@@ -411,7 +411,7 @@ impl Vms {
 
     /// Updates the per-node VM counts of the placement groups.
     fn index_groups(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        for (group, node) in old.into_iter().flat_map(Vm::memberships) {
+        for (group, node) in old.into_iter().flat_map(memberships) {
             let nodes = self.groups.entry(group.clone()).or_default();
             let remaining = nodes.get(&node).copied().unwrap_or_default().saturating_sub(1);
             let _ = if remaining == 0 { nodes.remove(&node) } else { nodes.insert(node, remaining) };
@@ -419,46 +419,31 @@ impl Vms {
                 self.groups.remove(&group);
             }
         }
-        for (group, node) in new.into_iter().flat_map(Vm::memberships) {
+        for (group, node) in new.into_iter().flat_map(memberships) {
             *self.groups.entry(group).or_default().entry(node).or_default() += 1;
         }
     }
 
     /// Updates the index of published ports for a VM that was created, changed or removed.
     pub(super) fn index_ports(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        for port in old.into_iter().flat_map(Vm::published_ports) {
+        for port in old.into_iter().flat_map(published_ports) {
             self.published_ports.remove(&port);
         }
-        self.published_ports.extend(new.into_iter().flat_map(Vm::published_ports));
+        self.published_ports.extend(new.into_iter().flat_map(published_ports));
     }
 }
 
-impl Vm {
-    /// Gives it a new version, appends the event to its history, and voids a health that the event outdates.
-    pub(super) fn record_change(&mut self, seq: u64, now: HybridTime, event: &EventKind) {
-        self.version += 1;
-        self.expire_health(event, now);
-        (self.changed, self.changed_seq) = (now, seq);
-        self.history.push(seq, now, event);
-    }
+/// Its key in the index of waiting VMs, if it is waiting.
+pub(super) fn wait_key(vm: &Vm) -> Option<WaitKey> {
+    (vm.power.actual == ActualState::Waiting).then_some((u8::MAX - vm.spec.priority, vm.id))
+}
 
-    /// Its key in the index of waiting VMs, if it is waiting.
-    pub(super) fn wait_key(&self) -> Option<WaitKey> {
-        (self.actual == ActualState::Waiting).then_some((u8::MAX - self.spec.priority, self.id))
-    }
+/// Its entries in the index of `host=`. Like its name, they are free once its deletion has begun.
+fn hosts(vm: &Vm) -> impl Iterator<Item = (String, VmId)> {
+    vm.spec.serving.hosts.iter().filter(|_| vm.power.actual != ActualState::Deleting).map(|host| (host.clone(), vm.id))
+}
 
-    /// Its entries in the index of `host=`. Like its name, they are free once its deletion has begun.
-    fn hosts(&self) -> impl Iterator<Item = (String, VmId)> {
-        self.spec
-            .serving
-            .hosts
-            .iter()
-            .filter(|_| self.actual != ActualState::Deleting)
-            .map(|host| (host.clone(), self.id))
-    }
-
-    /// Its keys in the index of published ports.
-    pub(super) fn published_ports(&self) -> impl Iterator<Item = (u16, VmId)> {
-        self.spec.publish.iter().flat_map(PortForward::host_ports).map(|port| (port, self.id))
-    }
+/// Its keys in the index of published ports.
+pub(super) fn published_ports(vm: &Vm) -> impl Iterator<Item = (u16, VmId)> {
+    vm.spec.publish.iter().flat_map(PortForward::host_ports).map(|port| (port, vm.id))
 }

@@ -2,7 +2,7 @@
 
 use super::{VmTransition, follow_up, ids};
 use crate::transaction::Transaction;
-use crate::{Contents, DiskWriteStatus, ObjectKind, OperationKind, Vm};
+use crate::{Contents, DiskWriteStatus, ObjectKind, OperationKind, VmDraft};
 
 pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
     for id in ids(tx.state.vms.iter()) {
@@ -11,7 +11,7 @@ pub(crate) fn adopt_volume_rules(tx: &mut Transaction<'_>) {
     tx.cx.touch(ObjectKind::Vm);
 }
 
-fn convert(tx: &mut Transaction<'_>, vm: &mut Vm) -> VmTransition {
+fn convert(tx: &mut Transaction<'_>, vm: &mut VmDraft) -> VmTransition {
     use OperationKind::{RemoveSnapshot, Revert, Snapshot, WriteDisk};
     // Its node has not asked before taking their steps.
     for kind in [Snapshot, RemoveSnapshot, Revert, WriteDisk] {
@@ -19,9 +19,9 @@ fn convert(tx: &mut Transaction<'_>, vm: &mut Vm) -> VmTransition {
             operation.is_irreversible = true;
         }
     }
-    if !vm.is_diskless() && vm.generation > 0 && vm.node.is_none() {
+    if !vm.spec.is_diskless() && vm.power.generation > 0 && vm.power.node.is_none() {
         // A restore or the loss of its node has left an error. Otherwise the disk was just added.
-        let may_be_blank = vm.error.is_none();
+        let may_be_blank = vm.power.error.is_none();
         vm.abandon_operations("its disk is missing");
         vm.mark_missing(may_be_blank, tx.moment());
     } else if vm.volume.id.since == 0

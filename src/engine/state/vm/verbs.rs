@@ -1,48 +1,48 @@
 //! The transitions that users request with the verbs of a VM.
 
-use super::VmTransition;
-use crate::{ActualState, DesiredState, EventKind, OperationKind, RestartPolicy, Vm, VmSpec};
+use super::{VmTransition, check_not_active};
+use crate::{ActualState, DesiredState, EventKind, OperationKind, Power, RestartPolicy, VmDraft, VmSpec};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
-impl Vm {
+impl VmDraft {
     pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
         self.check_not_failed_clone()?;
         self.check_not_in(OperationKind::Restore)?;
         if self.is_suspending() {
             self.check_not_in(OperationKind::Snapshot)?;
         }
-        match self.actual {
-            ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
+        match self.power.actual {
+            ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.power.start_by_user()),
             // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
             // stopped.
             ActualState::Starting
             | ActualState::Running
             | ActualState::Paused
             | ActualState::Stopping
-            | ActualState::Waiting => Ok(self.set_desired(DesiredState::Running)),
+            | ActualState::Waiting => Ok(self.power.set_desired(DesiredState::Running)),
             ActualState::Deleting => self.being_deleted(),
         }
     }
 
     /// A `grace_ms` of 0 kills it.
     pub(crate) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
-        match self.actual {
+        match self.power.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused => {
-                (self.desired, self.actual, self.run.stop_grace_ms) =
+                (self.power.desired, self.power.actual, self.power.run.stop_grace_ms) =
                     (DesiredState::Stopped, ActualState::Stopping, grace_ms);
                 Ok(VmTransition::Changed(EventKind::Stopping))
             }
             ActualState::Stopping => {
-                let sooner = grace_ms < self.run.stop_grace_ms;
-                let unchanged = self.desired == DesiredState::Stopped && !sooner;
-                self.desired = DesiredState::Stopped;
-                self.run.stop_grace_ms = self.run.stop_grace_ms.min(grace_ms);
+                let sooner = grace_ms < self.power.run.stop_grace_ms;
+                let unchanged = self.power.desired == DesiredState::Stopped && !sooner;
+                self.power.desired = DesiredState::Stopped;
+                self.power.run.stop_grace_ms = self.power.run.stop_grace_ms.min(grace_ms);
                 self.operations.end(OperationKind::Relocate, Err("the VM was stopped"));
                 Ok(if unchanged { VmTransition::Unchanged } else { VmTransition::Changed(EventKind::Stopping) })
             }
             ActualState::Failed | ActualState::Waiting => {
-                self.desired = DesiredState::Stopped;
+                self.power.desired = DesiredState::Stopped;
                 Ok(self.ended())
             }
             ActualState::Defined | ActualState::Stopped => Ok(VmTransition::Unchanged),
@@ -51,9 +51,9 @@ impl Vm {
     }
 
     pub(super) fn restart(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
+        match self.power.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused => {
-                self.start_by_user();
+                self.power.start_by_user();
                 Ok(VmTransition::Restart)
             }
             ActualState::Stopping => {
@@ -62,7 +62,7 @@ impl Vm {
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => busy(format!(
                 "{} cannot be restarted (busy): it is {}; use start",
                 self.display_name(),
-                self.state_name()
+                self.power.state_name()
             )),
             ActualState::Waiting => {
                 busy(format!("{} is busy: it is waiting, and will start when there is capacity", self.display_name()))
@@ -75,26 +75,26 @@ impl Vm {
         if self.is_saving_memory() {
             self.check_not_in(OperationKind::Snapshot)?;
         }
-        match self.actual {
+        match self.power.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
-                Ok(self.set_desired(DesiredState::Paused))
+                Ok(self.power.set_desired(DesiredState::Paused))
             }
             ActualState::Deleting => self.being_deleted(),
             _ => busy(format!(
                 "{} cannot be paused (busy): it is {}, not running",
                 self.display_name(),
-                self.state_name()
+                self.power.state_name()
             )),
         }
     }
 
     pub(super) fn resume(&mut self) -> Result<VmTransition, Refusal> {
-        if self.has_suspended_memory() || self.is_suspending() {
+        if self.power.has_suspended_memory() || self.is_suspending() {
             return self.start();
         }
-        match self.actual {
+        match self.power.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Waiting => {
-                Ok(self.set_desired(DesiredState::Running))
+                Ok(self.power.set_desired(DesiredState::Running))
             }
             ActualState::Deleting => self.being_deleted(),
             actual => busy(format!("{} cannot be resumed (busy): it is {actual}, not paused", self.display_name())),
@@ -102,14 +102,15 @@ impl Vm {
     }
 
     pub(crate) fn delete(&mut self) -> Result<VmTransition, Refusal> {
-        match self.actual {
+        match self.power.actual {
             // It has no resources on any node.
             ActualState::Defined => Ok(VmTransition::Remove),
-            ActualState::Stopped | ActualState::Failed if self.node.is_none() => Ok(VmTransition::Remove),
+            ActualState::Stopped | ActualState::Failed if self.power.node.is_none() => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed if self.volume.is_missing() => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed => {
-                (self.desired, self.actual, self.retries.due_ms) = (DesiredState::Deleted, ActualState::Deleting, None);
-                self.release_resources();
+                (self.power.desired, self.power.actual, self.power.retries.due_ms) =
+                    (DesiredState::Deleted, ActualState::Deleting, None);
+                self.power.release_resources();
                 self.name = None;
                 self.expires_at_ms = None;
                 self.forget_snapshots("the VM was deleted");
@@ -123,7 +124,7 @@ impl Vm {
 
     /// Stores a validated name and spec. Changes to the virtual hardware take effect at the next start.
     pub(super) fn set(&mut self, name: Option<Arc<str>>, spec: Arc<VmSpec>) -> Result<VmTransition, Refusal> {
-        if self.actual == ActualState::Deleting {
+        if self.power.actual == ActualState::Deleting {
             return self.being_deleted();
         }
         if (&self.name, &self.spec) == (&name, &spec) {
@@ -133,26 +134,17 @@ impl Vm {
         self.name = name;
         self.health_policy_changed(&before);
         self.track_ssh_keys(&before.ssh_keys);
-        if self.is_active() && before != self.spec {
-            self.run.started_spec.get_or_insert(before);
+        if self.power.is_active() && before != self.spec {
+            self.power.run.started_spec.get_or_insert(before);
         }
-        if self.spec.restart == RestartPolicy::Never && self.retries.due_ms.take().is_some() {
-            self.release_resources();
+        if self.spec.restart == RestartPolicy::Never && self.power.retries.due_ms.take().is_some() {
+            self.power.release_resources();
         }
         Ok(VmTransition::Changed(EventKind::Set))
     }
+}
 
-    /// Prepares a diskless VM to get a disk, which is created on the node of its next start.
-    pub(super) fn add_disk(&mut self) -> Result<(), Refusal> {
-        self.check_not_active("a disk can be added")?;
-        if self.actual == ActualState::Waiting || self.retries.due_ms.is_some() {
-            let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", self.id);
-            return Err(Refusal::busy(message));
-        }
-        (self.node, self.placement_reason) = (None, None);
-        Ok(())
-    }
-
+impl Power {
     /// Kills the process, since a revert discards its writes. The desired state stays, so the VM starts again.
     pub(crate) fn kill_for_revert(&mut self) {
         self.actual = ActualState::Stopping;
@@ -179,6 +171,17 @@ impl Vm {
             (DesiredState::Stopped | DesiredState::Deleted, _) => EventKind::Stopping,
         })
     }
+}
+
+/// Prepares a diskless VM to get a disk, which is created on the node of its next start.
+pub(super) fn add_disk(vm: &mut VmDraft) -> Result<(), Refusal> {
+    check_not_active(vm, "a disk can be added")?;
+    if vm.power.actual == ActualState::Waiting || vm.power.retries.due_ms.is_some() {
+        let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", vm.id);
+        return Err(Refusal::busy(message));
+    }
+    (vm.power.node, vm.power.placement_reason) = (None, None);
+    Ok(())
 }
 
 pub(crate) fn busy(message: String) -> Result<VmTransition, Refusal> {

@@ -4,7 +4,7 @@ use super::named::{NamedVolume, VolumeTask};
 use super::{Contents, DiskId};
 use crate::{
     ActualState, DiskImage, NodeId, OperationId, OperationKind, SnapshotId, SnapshotPhase, State, StorageMove, Vm,
-    VmId, VolumeId,
+    VmId, VmOperations, VolumeId,
 };
 use std::sync::Arc;
 
@@ -99,30 +99,37 @@ impl Vm {
             contents: self.volume.contents.clone(),
             storage: self.volume.shared_storage.clone(),
             node: self.disk_node(),
-            expected_on: [self.disk_node(), self.node, self.migration_target(), self.recovery_target_of(None)]
-                .into_iter()
-                .flatten()
-                .collect(),
-            storage_move: self.storage_move_of(None),
+            expected_on: [
+                self.disk_node(),
+                self.power.node,
+                self.operations.migration_target(),
+                self.operations.recovery_target_of(None),
+            ]
+            .into_iter()
+            .flatten()
+            .collect(),
+            storage_move: self.operations.storage_move_of(None),
             bytes: self.spec.disk_bytes,
-            image: self.boot.clone().map(|image| (self.first_image().to_owned(), image)),
+            image: self.boot.image.clone().map(|image| (self.first_image().to_owned(), image)),
             layers: ready.map(|snapshot| snapshot.id).collect(),
             damaged_layers: damaged.map(|snapshot| snapshot.id).collect(),
             write: write.map(|write| PendingWrite {
                 id: write.id,
                 is_cancellable: write.id.is_some() && !write.is_irreversible,
             }),
-            needs_prepared: write.is_some() || self.has_irreversible_disk_job(),
-            deleter: self.node.filter(|_| self.actual == ActualState::Deleting),
+            needs_prepared: write.is_some() || self.operations.has_irreversible_disk_job(),
+            deleter: self.power.node.filter(|_| self.power.actual == ActualState::Deleting),
         }
     }
+}
 
+impl VmOperations {
     fn storage_move_of(&self, volume: Option<VolumeId>) -> Option<StorageMove> {
-        self.operations.storage_move().filter(|moving| moving.volume == volume).cloned()
+        self.storage_move().filter(|moving| moving.volume == volume).cloned()
     }
 
     fn has_irreversible_disk_job(&self) -> bool {
-        let job = self.operations.disk_job().and_then(|job| self.operations.get(job.kind()));
+        let job = self.disk_job().and_then(|job| self.get(job.kind()));
         job.is_some_and(|job| job.is_irreversible)
     }
 }
@@ -132,7 +139,7 @@ impl NamedVolume {
         let vm = self.vm.and_then(|id| state.vms.get(id));
         let taken = self.layers.iter().filter(|layer| layer.vm.is_some() && layer.stored_bytes.is_some());
         let write = self.work.as_ref().filter(|work| work.task == VolumeTask::Write);
-        let arriving = vm.map(|vm| [vm.migration_target(), vm.recovery_target_of(Some(self.id))]);
+        let arriving = vm.map(|vm| [vm.operations.migration_target(), vm.operations.recovery_target_of(Some(self.id))]);
         Disk {
             key: DiskKey::Named(self.id),
             name: format!("volume '{}'", self.name),
@@ -144,7 +151,7 @@ impl NamedVolume {
             storage: self.shared_storage.clone(),
             node: self.node,
             expected_on: self.nodes().chain(arriving.into_iter().flatten().flatten()).collect(),
-            storage_move: vm.and_then(|vm| vm.storage_move_of(Some(self.id))),
+            storage_move: vm.and_then(|vm| vm.operations.storage_move_of(Some(self.id))),
             bytes: Some(self.settings.bytes),
             image: None,
             layers: taken.map(|layer| layer.id).collect(),
@@ -153,7 +160,7 @@ impl NamedVolume {
                 id: Some(OperationId(work.id)),
                 is_cancellable: work.operation.is_some() && !work.is_irreversible,
             }),
-            needs_prepared: self.work.is_some() || vm.is_some_and(|vm| vm.has_irreversible_disk_job()),
+            needs_prepared: self.work.is_some() || vm.is_some_and(|vm| vm.operations.has_irreversible_disk_job()),
             deleter: None,
         }
     }

@@ -10,7 +10,8 @@ use crate::operation::write::UNREPORTED;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::volume::storage_id::is_ceph;
 use crate::{
-    ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, State, Vm, VmSpec, VmTransition, Work,
+    ActualState, Constraints, EventKind, HaPolicy, NodeId, OperationKind, Power, State, Vm, VmDevices, VmDraft,
+    VmOperations, VmSpec, VmTransition, Work,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -48,27 +49,7 @@ impl Vm {
         }
         let local = state.volumes.attached_to(self).filter(|volume| volume.is_local() && !self.has_local_disk());
         let staying = local.filter_map(|volume| volume.node).find(|node| !state.nodes.is_evacuating_disks(*node));
-        self.disk_pin(state).or(staying)
-    }
-
-    /// A disk that is not in use can leave a node that is being emptied, and a
-    /// shared one any node.
-    fn disk_pin(&self, state: &State) -> Option<NodeId> {
-        let at = self.disk_node()?;
-        let may_leave =
-            if self.has_local_disk() { state.nodes.is_evacuating_disks(at) } else { !self.is_disk_being_written() };
-        let is_in_use = || self.migration_target().is_none() && holder(state, self, OperationKind::MoveDisk).is_some();
-        (!may_leave || is_in_use() && !self.fails_over(state, at)).then_some(at)
-    }
-
-    /// True if a shared disk leaves a node that is lost or cannot start the VM, and takes its operations along.
-    fn fails_over(&self, state: &State, from: NodeId) -> bool {
-        let is_unfit =
-            state.nodes.get(from).is_some_and(|node| node.lease.expired) || self.retries.failed_starts.contains(&from);
-        // Without a fence, the old node may still be taking an irreversible step.
-        let is_safe = self.run.fenced || self.operations.iter().all(|operation| !operation.is_irreversible);
-        let is_movable = !self.has_local_disk() && !self.operations.has(OperationKind::Clone);
-        state.rules().fails_over_shared_disks() && is_unfit && is_safe && is_movable
+        disk_pin(self, state).or(staying)
     }
 
     /// The space that its disk may take, with its snapshots.
@@ -76,6 +57,27 @@ impl Vm {
         self.spec.disk_bytes.unwrap_or_default().saturating_add(self.volume.stored_snapshot_bytes())
     }
 
+    /// The node with the authoritative copy of its disk, if there is one.
+    pub fn disk_node(&self) -> Option<NodeId> {
+        let at = self.operations.disk_move().map(|disk| disk.from).or(self.power.node);
+        at.filter(|_| !self.spec.is_diskless())
+    }
+
+    /// A stand-in for placing a stopped VM: it needs no memory or CPUs, claims no hostdev and ignores affinity.
+    pub(crate) fn as_disk_only(&self) -> Vm {
+        if self.sleeps_reserved() {
+            // Its reservation moves with it.
+            return self.clone();
+        }
+        let constraints = Constraints { affinity: None, anti_affinity: None, ..self.spec.constraints.clone() };
+        let spec = VmSpec { memory_bytes: 0, cpus: 0, constraints, ..VmSpec::clone(&self.spec) };
+        let plugs = self.devices.plugs.iter().filter(|plug| plug.hostdev().is_none()).cloned().collect();
+        let devices = VmDevices { fixed: self.devices.fixed.clone(), plugs };
+        Vm { spec: Arc::new(spec), devices, ..self.clone() }
+    }
+}
+
+impl Power {
     /// Gives a VM without a process the node that has its volume.
     pub(crate) fn place_stopped(&mut self, node: NodeId, reason: &str) {
         self.node = Some(node);
@@ -87,65 +89,31 @@ impl Vm {
         }
     }
 
-    /// The node with the authoritative copy of its disk, if there is one.
-    pub fn disk_node(&self) -> Option<NodeId> {
-        let at = self.operations.disk_move().map(|disk| disk.from).or(self.node);
-        at.filter(|_| !self.is_diskless())
-    }
-
     /// True if it is not running and will not start automatically.
     pub(crate) fn is_stopped(&self) -> bool {
         self.actual == ActualState::Stopped || self.actual == ActualState::Failed && self.retries.due_ms.is_none()
     }
+}
 
+impl VmDraft {
     /// Assigns it to a node in the entry `seq`, and starts a disk move if its disk is elsewhere.
     pub(crate) fn assign_node(&mut self, node: NodeId, seq: u64) {
         let from = self.disk_node().filter(|from| *from != node && self.has_local_disk());
         // A move to the same node that is in progress continues.
-        if from.is_none() || self.node != Some(node) {
+        if from.is_none() || self.power.node != Some(node) {
             self.operations.end(OperationKind::MoveDisk, Err("the VM was given another node"));
             if let Some(from) = from {
                 self.operations.begin(Work::MoveDisk(DiskMove { from, copy: seq }));
             }
         }
-        self.node = Some(node);
-    }
-
-    /// A stand-in for placing a stopped VM: it needs no memory or CPUs, claims no hostdev and ignores affinity.
-    pub(crate) fn as_disk_only(&self) -> Vm {
-        if self.sleeps_reserved() {
-            // Its reservation moves with it.
-            return self.clone();
-        }
-        let constraints = Constraints { affinity: None, anti_affinity: None, ..self.spec.constraints.clone() };
-        let spec = VmSpec { memory_bytes: 0, cpus: 0, constraints, ..VmSpec::clone(&self.spec) };
-        let plugs = self.plugs.iter().filter(|plug| plug.hostdev().is_none()).cloned().collect();
-        Vm { spec: Arc::new(spec), plugs, ..self.clone() }
+        self.power.node = Some(node);
     }
 
     /// Moves a stopped VM and its disk off a draining node.
     pub(crate) fn move_stopped_to(&mut self, node: NodeId, node_name: &str, seq: u64) -> EventKind {
         self.assign_node(node, seq);
-        self.placement_reason = Some("its disk was moved there from a draining node".into());
+        self.power.placement_reason = Some("its disk was moved there from a draining node".into());
         EventKind::Moving(node_name.into())
-    }
-
-    /// Completes a disk move. Returns None if `copy` is not the current move.
-    pub(crate) fn disk_arrived(&mut self, copy: u64) -> Option<EventKind> {
-        self.operations.disk_move().filter(|disk| disk.copy == copy)?;
-        self.operations.end(OperationKind::MoveDisk, Ok(()));
-        self.operations.fail_write(UNREPORTED);
-        self.volume.id.copy = copy;
-        self.volume.found_as = None;
-        Some(EventKind::DiskMoved)
-    }
-
-    /// Records why the disk cannot be copied yet. Returns an event only if the reason has changed.
-    pub(crate) fn disk_copy_stalled(&mut self, copy: u64, reason: &str) -> Option<EventKind> {
-        self.operations.disk_move().filter(|disk| disk.copy == copy)?;
-        let error = truncate_message(reason, ERROR_BYTES_MAX);
-        let previous = self.operations.get_mut(OperationKind::MoveDisk)?.problem.replace(error.clone());
-        (previous != Some(error)).then(|| EventKind::trouble(reason))
     }
 
     /// Cancels any disk move and returns the VM to the node that has the disk.
@@ -153,22 +121,63 @@ impl Vm {
         if let Some(disk) = self.operations.disk_move() {
             self.operations.end(OperationKind::MoveDisk, Err(reason));
             // Its allocation was on the destination node.
-            self.release_resources();
-            self.node = Some(disk.from);
+            self.power.release_resources();
+            self.power.node = Some(disk.from);
         }
     }
 
     /// Cancels the disk move. A VM that was to start on the destination is placed again.
     pub(crate) fn abort_disk_move(&mut self, reason: &str) -> VmTransition {
         self.cancel_disk_move(reason);
-        if self.actual == ActualState::Deleting {
+        if self.power.actual == ActualState::Deleting {
             VmTransition::Changed(EventKind::Deleting)
-        } else if self.is_active() || self.retries.due_ms.is_some() {
+        } else if self.power.is_active() || self.power.retries.due_ms.is_some() {
             self.ended()
         } else {
             // The source may have given away a sleeper's reservation.
-            self.release_resources();
+            self.power.release_resources();
             VmTransition::Changed(EventKind::trouble(reason))
         }
     }
+}
+
+impl VmOperations {
+    /// Records why the disk cannot be copied yet. Returns an event only if the reason has changed.
+    pub(crate) fn disk_copy_stalled(&mut self, copy: u64, reason: &str) -> Option<EventKind> {
+        self.disk_move().filter(|disk| disk.copy == copy)?;
+        let error = truncate_message(reason, ERROR_BYTES_MAX);
+        let previous = self.get_mut(OperationKind::MoveDisk)?.problem.replace(error.clone());
+        (previous != Some(error)).then(|| EventKind::trouble(reason))
+    }
+}
+
+/// A disk that is not in use can leave a node that is being emptied, and a
+/// shared one any node.
+fn disk_pin(vm: &Vm, state: &State) -> Option<NodeId> {
+    let at = vm.disk_node()?;
+    let may_leave =
+        if vm.has_local_disk() { state.nodes.is_evacuating_disks(at) } else { !vm.operations.is_disk_being_written() };
+    let is_in_use =
+        || vm.operations.migration_target().is_none() && holder(state, vm, OperationKind::MoveDisk).is_some();
+    (!may_leave || is_in_use() && !fails_over(vm, state, at)).then_some(at)
+}
+
+/// True if a shared disk leaves a node that is lost or cannot start the VM, and takes its operations along.
+fn fails_over(vm: &Vm, state: &State, from: NodeId) -> bool {
+    let is_unfit =
+        state.nodes.get(from).is_some_and(|node| node.lease.expired) || vm.power.retries.failed_starts.contains(&from);
+    // Without a fence, the old node may still be taking an irreversible step.
+    let is_safe = vm.power.run.fenced || vm.operations.iter().all(|operation| !operation.is_irreversible);
+    let is_movable = !vm.has_local_disk() && !vm.operations.has(OperationKind::Clone);
+    state.rules().fails_over_shared_disks() && is_unfit && is_safe && is_movable
+}
+
+/// Completes a disk move. Returns None if `copy` is not the current move.
+pub(crate) fn disk_arrived(vm: &mut VmDraft, copy: u64) -> Option<EventKind> {
+    vm.operations.disk_move().filter(|disk| disk.copy == copy)?;
+    vm.operations.end(OperationKind::MoveDisk, Ok(()));
+    vm.operations.fail_write(UNREPORTED);
+    vm.volume.id.copy = copy;
+    vm.volume.found_as = None;
+    Some(EventKind::DiskMoved)
 }

@@ -21,6 +21,7 @@ pub(crate) mod storage_id;
 pub use deleted::DeletedVolumes;
 pub use disk::{Disk, DiskKey, PendingWrite};
 pub use search::{FoundVolume, Search};
+pub use snapshot::memory::is_finishing_resume;
 
 use crate::{Snapshot, SnapshotId};
 use blixard_util::clock::HybridTime;
@@ -50,7 +51,7 @@ pub struct Volume {
     pub last_snapshot_id: Option<SnapshotId>,
     /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
     pub last_scheduled_ms: u64,
-    /// The timestamp of its last revert, restore or write; 0 if none. See [`crate::Vm::generation_id`].
+    /// The timestamp of its last revert, restore or write; 0 if none. See [`crate::vm::generation_id`].
     pub replaced_at: u64,
 }
 

@@ -6,9 +6,13 @@
 use super::named::Layer;
 use super::snapshot::FoundSnapshot;
 use super::{Contents, DiskId};
+use crate::operation::admit::check_no_operation;
 use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::{Moment, Transaction};
-use crate::{ActualState, EventKind, Node, NodeId, Reply, State, Vm, VmId, VmSpec, VmTransition};
+use crate::vm::check_unprotected;
+use crate::{
+    ActualState, EventKind, Node, NodeId, Power, Reply, State, Vm, VmDraft, VmId, VmSpec, VmTransition, Volume,
+};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -165,7 +169,7 @@ fn conclude(tx: &mut Transaction<'_>, id: VmId) {
     }
 }
 
-fn conclusion(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
+fn conclusion(tx: &Transaction<'_>, vm: &mut VmDraft) -> VmTransition {
     let Some(search) = vm.volume.search().cloned() else { return VmTransition::Unchanged };
     if !vm.operations.is_empty() || search.is_open(tx.state) {
         return VmTransition::Unchanged;
@@ -175,7 +179,7 @@ fn conclusion(tx: &Transaction<'_>, vm: &mut Vm) -> VmTransition {
             adopt(vm, node.id, found, tx.moment());
             EventKind::DiskFound(node.name.as_str().into())
         }
-        _ if vm.actual != ActualState::Waiting => return VmTransition::Unchanged,
+        _ if vm.power.actual != ActualState::Waiting => return VmTransition::Unchanged,
         None if search.may_be_blank => make_blank(vm),
         None => vm.refuse_start(&format!("its disk is missing: {}; {}", not_found(tx.state), vm.missing_disk_remedy())),
         Some((node, _)) => vm.refuse_start(&format!(
@@ -195,7 +199,7 @@ fn not_found(state: &State) -> String {
     }
 }
 
-fn adopt(vm: &mut Vm, node: NodeId, found: &FoundVolume, at: Moment) {
+fn adopt(vm: &mut VmDraft, node: NodeId, found: &FoundVolume, at: Moment) {
     vm.volume.contents = Contents::Present;
     vm.volume.id = vm.volume.id.max(found.id.unwrap_or_default()).successor(at.now);
     vm.volume.found_as = found.id;
@@ -207,8 +211,8 @@ fn adopt(vm: &mut Vm, node: NodeId, found: &FoundVolume, at: Moment) {
     if grown.check().is_ok() {
         vm.spec = Arc::new(grown);
     }
-    vm.place_stopped(node, "its disk was found there");
-    vm.volume_is_back("found");
+    vm.power.place_stopped(node, "its disk was found there");
+    vm.power.volume_is_back("found");
 }
 
 impl Vm {
@@ -221,10 +225,12 @@ impl Vm {
         };
         format!("{copy} and start the vm, use 'blixard restore-vm', or write 'blank-disk' to its ctl for an empty disk")
     }
+}
 
+impl VmDraft {
     /// Records that no node is known to have the volume of a VM that has no process and no operation.
     pub(crate) fn mark_missing(&mut self, may_be_blank: bool, at: Moment) {
-        self.node = None;
+        self.power.node = None;
         let volume = &mut self.volume;
         if volume.search().is_some() {
             volume.contents.repeat_search(at.seq);
@@ -234,14 +240,18 @@ impl Vm {
         }
         volume.id = volume.id.successor(at.now);
     }
+}
 
+impl Volume {
     /// Records that a missing volume had data, so that a start does not create a blank one.
     pub(crate) fn require_data(&mut self) {
-        if let Some(search) = self.volume.contents.search_mut() {
+        if let Some(search) = self.contents.search_mut() {
             search.may_be_blank = false;
         }
     }
+}
 
+impl Power {
     /// Clears the error. A VM that should run stays `failed`, because only a user knows that starting it is safe.
     pub(crate) fn volume_is_back(&mut self, how: &str) {
         self.retries.is_held = self.actual == ActualState::Failed;
@@ -250,17 +260,17 @@ impl Vm {
     }
 }
 
-fn make_blank(vm: &mut Vm) -> EventKind {
+fn make_blank(vm: &mut VmDraft) -> EventKind {
     vm.volume.contents = Contents::Blank;
     vm.volume.is_self_contained = false;
     vm.volume.is_unfinished_clone = false;
     vm.volume.snapshots.clear();
-    vm.node = None;
+    vm.power.node = None;
     EventKind::DiskBlank
 }
 
 /// The verb `blank-disk`: gives up the search. No file is deleted.
-pub(crate) fn give_up(vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(crate) fn give_up(vm: &mut VmDraft) -> Result<VmTransition, Refusal> {
     if vm.volume.contents == Contents::Blank {
         return Ok(VmTransition::Unchanged);
     }
@@ -270,9 +280,9 @@ pub(crate) fn give_up(vm: &mut Vm) -> Result<VmTransition, Refusal> {
             vm.display_name()
         )));
     }
-    vm.check_unprotected()?;
-    vm.check_no_operation()?;
+    check_unprotected(vm)?;
+    check_no_operation(vm)?;
     vm.stop(0)?;
-    vm.error = None;
+    vm.power.error = None;
     Ok(VmTransition::Changed(make_blank(vm)))
 }

@@ -56,19 +56,19 @@ impl DiskVersion {
             });
         }
         volume.check_usable().and(volume.check_idle()).and(state.check_volume_unused(volume))?;
-        let generation = volume.vm.and_then(|vm| state.vms.get(vm)).map(|vm| vm.generation);
+        let generation = volume.vm.and_then(|vm| state.vms.get(vm)).map(|vm| vm.power.generation);
         Ok(DiskVersion { disk: volume.copy, generation, version: volume.version })
     }
 
     fn of_root(vm: &Vm) -> Result<DiskVersion, Refusal> {
-        let generation = Some(vm.generation).filter(|_| vm.operations.disk_move().is_none());
-        if generation.is_some() && vm.is_active() {
-            let (id, actual) = (vm.id, vm.actual);
+        let generation = Some(vm.power.generation).filter(|_| vm.operations.disk_move().is_none());
+        if generation.is_some() && vm.power.is_active() {
+            let (id, actual) = (vm.id, vm.power.actual);
             return Err(Refusal::busy(format!(
                 "vm {id} is {actual} and its disk is busy: stop the vm before reading it"
             )));
         }
-        if vm.is_disk_being_written() {
+        if vm.operations.is_disk_being_written() {
             return Err(Refusal::busy(format!(
                 "vm {} is busy: its disk is being written; wait for the write to finish",
                 vm.id

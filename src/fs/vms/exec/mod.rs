@@ -93,9 +93,9 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
 /// write finds out whether the session exists.
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vms.get(VmId(scope.object))?;
-    let exists = match vm.node {
+    let exists = match vm.power.node {
         Some(node) if node != scope.server.node() => {
-            matches!(vm.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)
+            matches!(vm.power.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)
         }
         _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),
     };

@@ -1,8 +1,7 @@
 //! `vms/ID/exec/new` and `vms/ID/dial`: the clone files that start sessions.
 
 use super::dial;
-use super::registry::Class;
-use super::registry::ExecSessions;
+use super::registry::{Class, ExecSessions};
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
 use crate::core::handles::OpenContext;
@@ -107,8 +106,8 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
 
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vms.get(id).ok_or_else(gone)?;
-    match vm.actual {
-        ActualState::Running if vm.run.has_any_agent() => Ok(()),
+    match vm.power.actual {
+        ActualState::Running if vm.power.run.has_any_agent() => Ok(()),
         ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(
             "busy: no guest agent has answered in VM {id}: it is still booting (vms/{id}/ready waits for that), or \
              its image does not run blixard-guest or qemu-guest-agent"
@@ -128,7 +127,7 @@ async fn start_local(
     spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
     spec.check_size()?;
     let current = open.server.state().vms.get(vm).cloned().ok_or_else(gone)?;
-    let (guest, class) = if current.run.has_qemu_ga {
+    let (guest, class) = if current.power.run.has_qemu_ga {
         check_fits_qemu_ga(&current, &spec)?;
         (AnyAgent::QemuGa(open.server.host().qemu_ga(vm).await), Class::Command)
     } else {

@@ -14,7 +14,7 @@ impl VmActor {
         let Some(disk_move) = vm.operations.disk_move() else { return Ok(()) };
         let is_cancelled = |vm: &Vm| {
             vm.operations.disk_move() != Some(disk_move)
-                || matches!(vm.actual, ActualState::Stopping | ActualState::Deleting)
+                || matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting)
         };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -22,7 +22,8 @@ impl VmActor {
             fetched = self.fetch_with_retry(vm, disk_move) => fetched?,
         }
         // The VM may have been restarted meanwhile.
-        let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
+        let generation =
+            self.shared.engine.state().vms.get(self.id).map_or(vm.power.generation, |vm| vm.power.generation);
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
         self.confirm_disk().await
     }
@@ -76,7 +77,8 @@ impl VmActor {
             if let Some(reason) = retry.reason_to_show(&reason) {
                 let reason =
                     format!("{reason}; to run the vm where its disk is, undrain that node, then stop and start the vm");
-                let generation = self.shared.engine.state().vms.get(self.id).map_or(vm.generation, |vm| vm.generation);
+                let generation =
+                    self.shared.engine.state().vms.get(self.id).map_or(vm.power.generation, |vm| vm.power.generation);
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;
             }
             retry.pause().await;

@@ -2,6 +2,7 @@
 
 use super::VmActor;
 use blixard_engine::condition::Condition;
+use blixard_engine_state::vm::wanted_images;
 use blixard_engine_state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
@@ -9,7 +10,7 @@ impl VmActor {
     /// Reports this node's copy of one of the VM's images as absent if it is damaged. Returns true if the step must be
     /// chosen again: after such a report, or because the VM has changed while a file was hashed.
     pub(super) async fn verify_images(&self, state: &State, vm: &Vm) -> bool {
-        if vm.wanted_images().filter_map(|name| state.images.named(name)).all(|image| image.disk.is_none()) {
+        if wanted_images(vm).filter_map(|name| state.images.named(name)).all(|image| image.disk.is_none()) {
             return false;
         }
         match self.shared.volumes.images.verify_all(vm, self.shared.options.node).await {
@@ -29,12 +30,12 @@ impl VmActor {
         let mut announced = None;
         loop {
             changes.mark_seen();
-            let Some((image, failure)) = self.awaited_image(&self.shared.engine.state(), vm.generation) else {
+            let Some((image, failure)) = self.awaited_image(&self.shared.engine.state(), vm.power.generation) else {
                 return self.clear_condition().await;
             };
             if let Some(reason) = failure {
                 let message = format!("its image '{image}' has failed: {reason}");
-                return self.report(vm.generation, VmReport::Failed { message, may_retry: false }).await;
+                return self.report(vm.power.generation, VmReport::Failed { message, may_retry: false }).await;
             }
             if announced.as_ref() != Some(&image) {
                 self.set_condition(Condition::FetchingImage { image: image.clone() }).await?;
@@ -49,9 +50,11 @@ impl VmActor {
 
     /// The name of the image that this generation waits for, with its failure.
     fn awaited_image(&self, state: &State, generation: u64) -> Option<(String, Option<String>)> {
-        let vm =
-            state.vms.get(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
-        let image = state.image_missing_on(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
+        let vm = state
+            .vms
+            .get(self.id)
+            .filter(|vm| vm.power.generation == generation && vm.power.actual == ActualState::Starting)?;
+        let image = state.image_missing_on(vm, vm.power.node.filter(|node| *node == self.shared.options.node)?)?;
         Some((image.name.clone(), image.failure().map(str::to_owned)))
     }
 }

@@ -24,13 +24,14 @@ impl VmActor {
         blixard_util::debug!(vm = %self.id, step = "commit of the start", "done");
         let planned = plan(&self.shared, &state, vm, lease_epoch);
         drop(state);
-        let template = vm.template().and(vm.fork_source()).map(|source| self.shared.templates.of(source));
+        let template = vm.power.template().and(vm.power.fork_source()).map(|source| self.shared.templates.of(source));
         let started = match planned {
             Ok(plan) => {
-                let generation = vm.generation;
-                let cancelled =
-                    self.wait_until(move |vm| vm.generation != generation || vm.actual != ActualState::Starting);
-                match &vm.resume {
+                let generation = vm.power.generation;
+                let cancelled = self.wait_until(move |vm| {
+                    vm.power.generation != generation || vm.power.actual != ActualState::Starting
+                });
+                match &vm.power.resume {
                     Some(from) => {
                         Box::pin(resume::start(&self.shared, vm, from, template.as_deref(), plan, cancelled)).await
                     }
@@ -46,14 +47,14 @@ impl VmActor {
                 self.owned.iter_mut().for_each(|owned| owned.template = template.clone());
                 self.clear_condition().await?;
                 self.report_hardware().await?;
-                self.report(vm.generation, VmReport::Started { pid }).await
+                self.report(vm.power.generation, VmReport::Started { pid }).await
             }
             // The cancelled start may have left a process. Kill it, or the next step would report an exit while it
             // still runs.
             Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
             Err(HypervisorError::NoLease) => {
                 // The start is retried once the lease is held, if the VM is still placed here.
-                blixard_util::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
+                blixard_util::info!(vm = %self.id, generation = vm.power.generation, "the lease expired before the vm started");
                 self.clean_up_failed_start(stop).await.map(drop)
             }
             Err(error) if is_disk_locked(&error) && vm.volume.shared_storage.is_some() => {
@@ -62,7 +63,7 @@ impl VmActor {
                     self.set_condition(Condition::DiskLocked).await?;
                     self.wait_to_retry(stop).await;
                 }
-                if !self.should_keep_running(vm.generation) {
+                if !self.should_keep_running(vm.power.generation) {
                     self.clear_condition().await?;
                 }
                 Ok(())
@@ -75,13 +76,13 @@ impl VmActor {
                     }
                     other => other.to_string(),
                 };
-                blixard_util::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
+                blixard_util::warn!(vm = %self.id, generation = vm.power.generation, %message, "failed to start");
                 // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
                 // at its next start.
                 if !vm.has_local_disk() && !self.clean_up_failed_start(stop).await? {
                     return Ok(());
                 }
-                self.report(vm.generation, VmReport::Failed { message, may_retry }).await
+                self.report(vm.power.generation, VmReport::Failed { message, may_retry }).await
             }
         }
     }
@@ -101,7 +102,7 @@ impl VmActor {
         if !state.rules().has_extended_platforms() {
             hardware.cpu_features = Default::default();
         }
-        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.run.hardware.as_deref() == Some(&hardware));
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.power.run.hardware.as_deref() == Some(&hardware));
         if is_known || !state.rules().has_platforms() || !self.should_keep_running(*generation) {
             return Ok(());
         }

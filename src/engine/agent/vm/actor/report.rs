@@ -57,7 +57,7 @@ impl VmActor {
 
     /// Clears the VM's `error` if it is a condition.
     pub(super) async fn clear_condition(&self) -> Result<(), String> {
-        let has_condition = |vm: &Arc<Vm>| vm.error.as_deref().is_some_and(is_condition);
+        let has_condition = |vm: &Arc<Vm>| vm.power.error.as_deref().is_some_and(is_condition);
         if self.shared.engine.state().vms.get(self.id).is_some_and(has_condition) {
             self.set_error(String::new()).await?;
         }
@@ -67,9 +67,9 @@ impl VmActor {
     /// Sets the VM's `error`, unless it already has this message. An empty message clears it.
     pub(super) async fn set_error(&self, message: String) -> Result<(), String> {
         let state = self.shared.engine.state();
-        let is_unchanged = |vm: &Vm| vm.error.as_deref().unwrap_or_default() == message;
+        let is_unchanged = |vm: &Vm| vm.power.error.as_deref().unwrap_or_default() == message;
         let Some(vm) = state.vms.get(self.id).filter(|vm| !is_unchanged(vm)) else { return Ok(()) };
-        let generation = vm.generation;
+        let generation = vm.power.generation;
         drop(state);
         self.report(generation, VmReport::Trouble { message }).await
     }

@@ -19,10 +19,10 @@ const AFTER_TIMEOUT: Duration = Duration::from_secs(300);
 impl VmActor {
     /// Starts following the guest's current boot, unless already doing so.
     pub(super) fn follow_service(&mut self, vm: &Vm) {
-        let Some(owned) = self.owned.as_mut().filter(|owned| owned.generation == vm.generation) else { return };
-        if vm.run.guest_ready && vm.run.service.is_some() && owned.follower.is_none() {
+        let Some(owned) = self.owned.as_mut().filter(|owned| owned.generation == vm.power.generation) else { return };
+        if vm.power.run.guest_ready && vm.power.run.service.is_some() && owned.follower.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
-            let follower = ServiceFollower { shared, instance, vm: vm.id, generation: vm.generation };
+            let follower = ServiceFollower { shared, instance, vm: vm.id, generation: vm.power.generation };
             owned.follower = Some(Arc::new(SERVICE.link(follower.run())));
         }
     }
@@ -60,8 +60,10 @@ impl VmActor {
 
     fn awaited_vm(&self, generation: u64) -> Option<String> {
         let state = self.shared.engine.state();
-        let vm =
-            state.vms.get(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
+        let vm = state
+            .vms
+            .get(self.id)
+            .filter(|vm| vm.power.generation == generation && vm.power.actual == ActualState::Starting)?;
         vm.awaited_vm(&state).map(str::to_owned)
     }
 }

@@ -5,6 +5,7 @@ mod tests;
 
 use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, VcpuState, VmExit};
+use blixard_engine_state::operation::is_paused_for_move;
 use blixard_engine_state::vm::device::{DeviceChange, Plug, PlugPhase};
 use blixard_engine_state::volume::named::VolumeState;
 use blixard_engine_state::{ActualState, DesiredState, DiskJob, Migration, NodeId, RestartPolicy, State, Vm, VmReport};
@@ -134,8 +135,8 @@ pub(crate) enum VmStep {
 /// Chooses the next step.
 pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
     // A copy that a migration has left behind is not the VM's process, even if the VM has returned to this node.
-    let is_copy = observed.migration_epoch.is_some_and(|epoch| epoch != vm.run.migration_epoch);
-    let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { vm.node == Some(observed.node) };
+    let is_copy = observed.migration_epoch.is_some_and(|epoch| epoch != vm.power.run.migration_epoch);
+    let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { vm.power.node == Some(observed.node) };
     match &observed.process {
         ObservedVm::Absent => match vm.operations.migration() {
             Some(migration) if migration.target == observed.node => VmStep::Receive(migration),
@@ -144,7 +145,7 @@ pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
         },
         ObservedVm::Exited { .. } if !is_local => VmStep::Release(None),
         ObservedVm::Exited { generation, exit } => {
-            VmStep::Release((*generation == vm.generation).then(|| exit_report(vm, exit)))
+            VmStep::Release((*generation == vm.power.generation).then(|| exit_report(vm, exit)))
         }
         // The VM may already be running elsewhere.
         ObservedVm::Alive(process) if !is_local => stop_step(process.stop_phase, true),
@@ -153,7 +154,7 @@ pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
 }
 
 fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep {
-    if process.generation != vm.generation {
+    if process.generation != vm.power.generation {
         if injected(Mutant::OldMachine) {
             return VmStep::Wait;
         }
@@ -178,8 +179,8 @@ fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep 
 
 /// The vCPU state to assume after the hypervisor has given this answer.
 pub(crate) fn assumed_vcpu_state(vm: Option<&Vm>, answer: Result<VcpuState, HypervisorError>) -> VcpuState {
-    let counts_as_running = vm.is_some_and(|vm| vm.actual == ActualState::Running);
-    let should_pause = vm.is_some_and(|vm| vm.desired == DesiredState::Paused);
+    let counts_as_running = vm.is_some_and(|vm| vm.power.actual == ActualState::Running);
+    let should_pause = vm.is_some_and(|vm| vm.power.desired == DesiredState::Paused);
     match answer {
         // The exit will be observed next.
         Err(HypervisorError::Gone) => VcpuState::Running,
@@ -195,10 +196,10 @@ pub(crate) fn assumed_vcpu_state(vm: Option<&Vm>, answer: Result<VcpuState, Hype
 /// What the steps `Pause` and `Resume` send, or None if this generation should not keep running. There is a command
 /// even if the vCPUs seem to be as desired, because an interrupted command may still take effect.
 pub(crate) fn vcpu_change(vm: &Vm, generation: u64, running: VcpuState) -> Option<VcpuChange> {
-    if vm.generation != generation || !matches!(vm.actual, ActualState::Running | ActualState::Paused) {
+    if vm.power.generation != generation || !matches!(vm.power.actual, ActualState::Running | ActualState::Paused) {
         return None;
     }
-    match vm.desired {
+    match vm.power.desired {
         DesiredState::Running => Some(VcpuChange::Resume),
         DesiredState::Paused if running == VcpuState::Inactive => Some(VcpuChange::ResumeBeforePause),
         DesiredState::Paused => Some(VcpuChange::Pause),
@@ -212,25 +213,25 @@ fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<Devi
         plug.volume().and_then(|id| state.volumes.get(id)).is_none_or(|volume| match plug.phase {
             PlugPhase::Adding => !state.is_volume_changing(volume, Some(vm)),
             PlugPhase::Present | PlugPhase::Removing { .. } => {
-                volume.state() != VolumeState::Merging || volume.node != vm.node
+                volume.state() != VolumeState::Merging || volume.node != vm.power.node
             }
         })
     };
     let is_idle = !awaits_image
         && vm.operations.disk_job().is_none()
         && state.volumes.plugged_into(vm).all(|volume| volume.work.is_none());
-    let settings = vm.run.device_round.filter(|_| is_idle).map(|round| DeviceChange::Settings { round });
-    vm.plugs.iter().filter(is_due).find_map(Plug::pending_change).or(settings)
+    let settings = vm.power.run.device_round.filter(|_| is_idle).map(|round| DeviceChange::Settings { round });
+    vm.devices.plugs.iter().filter(is_due).find_map(Plug::pending_change).or(settings)
 }
 
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
 /// unless a user stops the VM.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
-    if vm.resume.is_some() {
+    if vm.power.resume.is_some() {
         // A shutdown would change the disks under the saved memory.
         0
-    } else if vm.generation == generation || vm.actual == ActualState::Stopping {
-        vm.run.stop_grace_ms
+    } else if vm.power.generation == generation || vm.power.actual == ActualState::Stopping {
+        vm.power.run.stop_grace_ms
     } else {
         vm.spec.grace_ms
     }
@@ -240,7 +241,7 @@ pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
     match exit {
         VmExit::PoweredOff => VmReport::PoweredOff,
         VmExit::Killed | VmExit::GraceExpired { .. } => VmReport::Ended,
-        VmExit::Fenced | VmExit::Crashed(_) | VmExit::Unbootable(_) if vm.actual == ActualState::Stopping => {
+        VmExit::Fenced | VmExit::Crashed(_) | VmExit::Unbootable(_) if vm.power.actual == ActualState::Stopping => {
             VmReport::Ended
         }
         VmExit::Fenced => VmReport::Fenced,
@@ -252,7 +253,8 @@ pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
 /// Whether a process that has lost its tap is shut down, for the restart policy to replace it. A VM that would not be
 /// restarted keeps running without a network, and a paused one keeps its memory until it is resumed.
 fn replaces_lost_tap(vm: &Vm) -> bool {
-    (vm.actual, vm.desired) == (ActualState::Running, DesiredState::Running) && vm.spec.restart != RestartPolicy::Never
+    (vm.power.actual, vm.power.desired) == (ActualState::Running, DesiredState::Running)
+        && vm.spec.restart != RestartPolicy::Never
 }
 
 /// The stop sequence: request power-off, wait, kill.
@@ -269,9 +271,9 @@ fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 /// The step for the process of the current generation, apart from its tap and its devices.
 fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
     let LiveProcess { running, stop_phase, pid, .. } = *process;
-    match vm.actual {
+    match vm.power.actual {
         ActualState::Stopping => {
-            match (stop_step(stop_phase, grace_ms(vm, vm.generation) == 0), vm.operations.disk_job()) {
+            match (stop_step(stop_phase, grace_ms(vm, vm.power.generation) == 0), vm.operations.disk_job()) {
                 // A merge holds the guest's I/O just before its end, and would keep it from shutting down.
                 (VmStep::Wait, Some(job @ DiskJob::Remove(_))) if stop_phase == StopPhase::PowerDown => {
                     VmStep::DiskJob(job)
@@ -282,18 +284,18 @@ fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
         // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
-        ActualState::Running | ActualState::Paused => match (vm.desired, running, vm.actual) {
+        ActualState::Running | ActualState::Paused => match (vm.power.desired, running, vm.power.actual) {
             (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => {
                 VmStep::Pause
             }
             (_, VcpuState::Blocked(fault), _)
-                if vm.error.as_deref() != Some(&Condition::WriteFailed(fault).to_string()) =>
+                if vm.power.error.as_deref() != Some(&Condition::WriteFailed(fault).to_string()) =>
             {
                 VmStep::Report(VmReport::Trouble { message: Condition::WriteFailed(fault).to_string() })
             }
             (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
             // The guest's I/O would hang until the switch is over.
-            (DesiredState::Running, _, _) if vm.is_paused_for_move() => VmStep::Wait,
+            (DesiredState::Running, _, _) if is_paused_for_move(vm) => VmStep::Wait,
             (DesiredState::Running, VcpuState::Paused | VcpuState::Inactive, _) => VmStep::Resume,
             (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
@@ -313,19 +315,19 @@ fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
 }
 
 fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
-    match (vm.operations.disk_job(), vm.actual) {
+    match (vm.operations.disk_job(), vm.power.actual) {
         // The exit is reported first.
         (None, _) | (_, ActualState::Running | ActualState::Paused | ActualState::Stopping) => {}
         // A merge can be long, and continues in the running VM.
         (Some(DiskJob::Remove(_)), ActualState::Starting) => {}
         (Some(job), _) => return VmStep::DiskJob(job),
     }
-    match vm.actual {
+    match vm.power.actual {
         // The disk is needed for a start, and is also moved while the VM is stopped.
         ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.operations.disk_move().is_some() => {
             VmStep::FetchDisk
         }
-        ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
+        ActualState::Starting | ActualState::Deleting if vm.operations.is_disk_being_written() => VmStep::Wait,
         ActualState::Starting => start_step(state, vm, observed),
         ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
             message: "its process is gone and no exit status was recorded: check the host's log, then start it"
@@ -334,21 +336,21 @@ fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep
         }),
         ActualState::Stopping => VmStep::Report(VmReport::Ended),
         ActualState::Deleting => VmStep::Remove,
-        ActualState::Failed if vm.retries.due_ms.is_some() => VmStep::Retry,
+        ActualState::Failed if vm.power.retries.due_ms.is_some() => VmStep::Retry,
         ActualState::Defined | ActualState::Stopped | ActualState::Failed | ActualState::Waiting => VmStep::Finish,
     }
 }
 
 /// The start, or the first thing that it has to wait for.
 fn start_step(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
-    if vm.run.fenced && !observed.has_lease {
+    if vm.power.run.fenced && !observed.has_lease {
         // The fence would prevent the start. Waiting for the lease does not count as a failure.
         VmStep::AwaitLease
     } else if state.image_missing_on(vm, observed.node).is_some() {
         VmStep::AwaitImages
     } else if !state.volumes.plugged_into(vm).all(|volume| volume.is_ready_on(observed.node)) {
         VmStep::AwaitVolumes
-    } else if observed.overdue_generation != vm.generation && vm.awaited_vm(state).is_some() {
+    } else if observed.overdue_generation != vm.power.generation && vm.awaited_vm(state).is_some() {
         VmStep::AwaitPredecessors
     } else {
         VmStep::Start

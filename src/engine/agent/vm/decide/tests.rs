@@ -33,7 +33,7 @@ fn vm(actual: ActualState, desired: DesiredState) -> Vm {
         state = next;
     }
     let mut vm = Vm::clone(state.vms.get(VmId(1)).unwrap());
-    (vm.node, vm.generation, vm.actual, vm.desired) = (Some(HERE), 1, actual, desired);
+    (vm.power.node, vm.power.generation, vm.power.actual, vm.power.desired) = (Some(HERE), 1, actual, desired);
     vm
 }
 
@@ -66,7 +66,7 @@ fn devices_are_changed_only_in_a_steady_process() {
 #[test]
 fn the_copy_from_before_a_migration_is_killed() {
     let mut returned = vm(ActualState::Running, DesiredState::Running);
-    returned.run.migration_epoch = 2;
+    returned.power.run.migration_epoch = 2;
     assert_eq!(step(&returned, STEADY), VmStep::Kill);
 }
 

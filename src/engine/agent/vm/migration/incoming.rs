@@ -10,6 +10,7 @@ use crate::vm::seed::Seed;
 use crate::vm::start::{plan, start};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{Channel, ConsoleLog, Instance, LaunchSpec, MigrationChannels};
+use blixard_engine_state::operation::as_running;
 use blixard_engine_state::{DiskKey, Migration, State, Vm};
 use blixard_util::{blocking, failpoint};
 use bytes::Bytes;
@@ -40,12 +41,12 @@ struct Receiver<'a> {
 /// Receives the VM. After a failure or a cancellation, the caller removes the process and the files.
 pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration) -> Result<Arrival, String> {
     shared.migrations.begin(vm.id, migration);
-    let receiver = Receiver { shared, vm: vm.as_running(), id: migration.id };
-    if vm.retries.failed_targets.contains(&migration.target) {
+    let receiver = Receiver { shared, vm: as_running(vm), id: migration.id };
+    if vm.power.retries.failed_targets.contains(&migration.target) {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     receiver.await_images().await?;
-    if vm.run.fenced {
+    if vm.power.run.fenced {
         shared.lease.require();
         shared.lease.wait_until_held().await;
     }
@@ -93,7 +94,7 @@ async fn confirmed<T>(control: &mut Channel, transfer: impl Future<Output = Resu
 impl Receiver<'_> {
     /// The VM with the names that its images have in this state. An update renames them.
     fn vm_in(&self, state: &State) -> Vm {
-        state.vms.get(self.vm.id).map_or_else(|| self.vm.clone(), |vm| vm.as_running())
+        state.vms.get(self.vm.id).map_or_else(|| self.vm.clone(), |vm| as_running(vm))
     }
 
     /// Waits for the image store. The source enforces the deadline.
@@ -121,7 +122,7 @@ impl Receiver<'_> {
     }
 
     async fn connect(&self, kind: ChannelKind) -> Result<Channel, String> {
-        let source = self.vm.node.ok_or("it has no node")?;
+        let source = self.vm.power.node.ok_or("it has no node")?;
         let connected = (self.shared.options.connect_for_migration)(source).await;
         let mut channel = connected.map_err(|reason| format!("cannot connect to the source: {reason}"))?;
         write_message(&mut channel, Header { vm: self.vm.id, migration: self.id, kind }).await?;

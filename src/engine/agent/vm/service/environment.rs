@@ -5,6 +5,7 @@ use std::time::Duration;
 use blixard_engine_adapters::AdapterError;
 use blixard_engine_state::Vm;
 use blixard_engine_state::vm::spec::FilePlace;
+use blixard_engine_state::vm::usable_secrets;
 use blixard_guest::client::GuestClient;
 use blixard_guest::container::SECRETS_DIR;
 use blixard_guest::script;
@@ -33,7 +34,7 @@ impl Environment {
         let service = &vm.effective_spec().service;
         let placed_files = service.files.iter().map(|file| placed(&file.place, &file.contents)).collect();
         let mut environment = Environment { variables: service.env.to_vec(), files: Vec::new(), placed_files };
-        let wanted = vm.usable_secrets();
+        let wanted = usable_secrets(vm);
         let secrets = open_secrets(shared.options.key_store.as_deref(), &vm.owner, &wanted).await?;
         for (secret, wanted) in secrets.into_iter().zip(&wanted) {
             if let Some(place) = &wanted.place {

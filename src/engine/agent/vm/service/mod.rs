@@ -111,13 +111,14 @@ impl ServiceFollower {
     }
 
     async fn handle(&self, guest: &GuestClient, supervisor: &Supervisor, message: Message) -> Result<(), ServiceError> {
-        let vm = self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.generation == self.generation).cloned();
+        let vm =
+            self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.power.generation == self.generation).cloned();
         // The actor is stopping this process.
         let Some(vm) = vm else { return Ok(()) };
         match message {
             Message::Settings => {
                 // The guest may have rebooted while no daemon ran.
-                if !vm.is_preparing_service() {
+                if !vm.power.is_preparing_service() {
                     self.report(ServiceStatus::Preparing).await;
                 }
                 if vm.effective_spec().service.has_files() && !guest.has(Feature::Files).await? {
@@ -167,10 +168,10 @@ fn known_volumes(state: &State, vm: &Vm, dirs: &[String]) -> Option<Vec<String>>
 }
 
 fn wanted_system(state: &State, vm: &Vm) -> Option<String> {
-    match vm.system_image(vm.effective_spec()) {
+    match vm.boot.system_image(vm.effective_spec()) {
         Some(name) => Some(state.images.named(name)?.sha256.clone()),
         // Only a VM that began with the stand-in has a system to return to. Any other keeps the one on its disk.
-        None => (vm.first_image.as_deref() == Some(RESTORED_CONTAINER)).then(|| RESTORED_SYSTEM.to_owned()),
+        None => (vm.boot.first_image.as_deref() == Some(RESTORED_CONTAINER)).then(|| RESTORED_SYSTEM.to_owned()),
     }
 }
 
@@ -191,8 +192,8 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         secret_files: environment.files,
         files: environment.placed_files,
         unmounted: state.unmounted_volumes(spec),
-        last_mounted: vm.last_mounted().to_vec(),
-        first_system: vm.boot.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
+        last_mounted: vm.boot.last_mounted().to_vec(),
+        first_system: vm.boot.image.as_ref().map(|image| image.sha256.clone()).unwrap_or_default(),
         system: wanted_system(state, vm),
         // Under older rules, the VM could move to a node that does not read it.
         is_output_read: state.rules().reads_service_output(),

@@ -1,5 +1,6 @@
 //! Starts, decides and cancels live migrations.
 
+use crate::hostdev::usage::hostdev_obstacle;
 use crate::operation::admit;
 use crate::operation::admit::{check_cancellable, check_present};
 use crate::scheduler::vm_placement::{place_migration, place_stopped};
@@ -8,7 +9,7 @@ use crate::vm::ids;
 use crate::volume::named::attach::migrated;
 use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
-    OperationKind, State, Vm, VmId, VmTransition, Work,
+    OperationKind, State, Vm, VmDraft, VmId, VmOperations, VmTransition, Work,
 };
 use blixard_text::{Refusal, name, size};
 use blixard_util::mutants::{Mutant, injected};
@@ -22,7 +23,7 @@ pub(crate) const DRAIN_FAILURES_MAX: usize = 3;
 /// The verb `migrate`. Without `node`, the scheduler chooses the target.
 pub(crate) fn migrate(
     tx: &Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     node: Option<&str>,
     bandwidth: Option<u64>,
 ) -> Result<VmTransition, Refusal> {
@@ -31,41 +32,41 @@ pub(crate) fn migrate(
         return Err(Refusal::invalid(format!("invalid bandwidth={given}: the minimum is {minimum} per second")));
     }
     let wanted = node.map(|node| named_node(tx.state, node)).transpose()?;
-    if vm.is_stopped() && tx.rules().migrates_stopped_vms() {
+    if vm.power.is_stopped() && tx.rules().migrates_stopped_vms() {
         return match bandwidth {
             Some(_) => Err(Refusal::invalid("invalid bandwidth=: it is only for a running VM; leave it out")),
             None => move_stopped(tx, vm, wanted),
         };
     }
     check_migratable(tx.state, vm)?;
-    if wanted.is_some_and(|node| vm.node == Some(node.id)) {
+    if wanted.is_some_and(|node| vm.power.node == Some(node.id)) {
         return Ok(VmTransition::Unchanged);
     }
     check_may_leave(tx.state, vm, bandwidth)?;
     let target = place_migration(tx.state, vm, wanted)?;
-    Ok(VmTransition::Changed(vm.begin_migration(target, bandwidth, tx.cx.seq)))
+    Ok(VmTransition::Changed(vm.operations.begin_migration(target, bandwidth, tx.cx.seq)))
 }
 
-fn move_stopped(tx: &Transaction<'_>, vm: &mut Vm, wanted: Option<&Node>) -> Result<VmTransition, Refusal> {
+fn move_stopped(tx: &Transaction<'_>, vm: &mut VmDraft, wanted: Option<&Node>) -> Result<VmTransition, Refusal> {
     admit(tx.state, vm, OperationKind::Migrate)?;
     vm.check_not_failed_clone()?;
-    if !vm.is_diskless() {
+    if !vm.spec.is_diskless() {
         check_present(vm)?;
     }
-    if wanted.is_some_and(|node| vm.node == Some(node.id)) {
+    if wanted.is_some_and(|node| vm.power.node == Some(node.id)) {
         return Ok(VmTransition::Unchanged);
     }
     check_may_leave(tx.state, vm, None)?;
     let target = place_stopped(tx.state, vm, wanted)?;
     let event = vm.move_stopped_to(target.id, &target.name, tx.cx.seq);
-    vm.placement_reason = Some("it was moved there".into());
+    vm.power.placement_reason = Some("it was moved there".into());
     vm.operations.last.migration_error = None;
     Ok(VmTransition::Changed(event))
 }
 
 /// Checks the conditions on the VM's node for a migration that a user requests.
 fn check_may_leave(state: &State, vm: &Vm, bandwidth: Option<u64>) -> Result<(), Refusal> {
-    let Some(source) = vm.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
+    let Some(source) = vm.power.node.and_then(|id| state.nodes.get(id)) else { return Ok(()) };
     let node = &source.name;
     let reason = if vm.spec.constraints.node.as_ref() == Some(node) {
         format!("node={node} keeps it there; write 'set node=' first")
@@ -89,17 +90,17 @@ fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
 /// Checks the conditions for a migration that do not depend on any node.
 pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     admit(state, vm, OperationKind::Migrate)?;
-    let reason = if vm.desired == DesiredState::Paused {
+    let reason = if vm.power.desired == DesiredState::Paused {
         "it is paused; resume it first".to_owned()
-    } else if vm.actual == ActualState::Defined {
+    } else if vm.power.actual == ActualState::Defined {
         "it has no node before its first start; 'set node=' chooses one".to_owned()
-    } else if vm.actual != ActualState::Running {
-        format!("it is {}, and only a running or stopped VM can migrate", vm.actual)
-    } else if let Some(reason) = vm.hostdev_obstacle() {
+    } else if vm.power.actual != ActualState::Running {
+        format!("it is {}, and only a running or stopped VM can migrate", vm.power.actual)
+    } else if let Some(reason) = hostdev_obstacle(vm) {
         format!("{reason}; stop it to move it")
-    } else if vm.is_resuming() {
+    } else if vm.power.is_resuming() {
         "it is still resuming; wait until it is ready".to_owned()
-    } else if vm.run.hardware.is_none() {
+    } else if vm.power.run.hardware.is_none() {
         "it was started by a release without live migration; restart it once".to_owned()
     } else {
         return Ok(());
@@ -108,7 +109,7 @@ pub(crate) fn check_migratable(state: &State, vm: &Vm) -> Result<(), Refusal> {
 }
 
 /// The verb `migrate-cancel`.
-pub(crate) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(crate) fn cancel(state: &State, vm: &mut VmDraft) -> Result<VmTransition, Refusal> {
     // Older rules do not number a move, and cannot cancel it.
     if let Some(operation) = vm.operations.get(OperationKind::MoveDisk).filter(|operation| operation.id.is_some()) {
         check_cancellable(state, vm, operation)?;
@@ -122,20 +123,20 @@ pub(crate) fn cancel(state: &State, vm: &mut Vm) -> Result<VmTransition, Refusal
 /// Applies a report. One about a migration that is already decided has no effect.
 pub(crate) fn reported(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     id: u64,
     report: &MigrationReport,
 ) -> Result<VmTransition, Refusal> {
     let from = tx.cx.node;
     let unchecked = || {
-        let is_late = matches!(report, MigrationReport::Received { .. }) && vm.actual == ActualState::Running;
+        let is_late = matches!(report, MigrationReport::Received { .. }) && vm.power.actual == ActualState::Running;
         let migration = Migration { id, target: from, bandwidth: None, progress: MigrationProgress::default() };
         (injected(Mutant::SwitchoverUnchecked) && is_late).then_some(migration)
     };
     let Some(migration) = vm.operations.migration().filter(|migration| migration.id == id).or_else(unchecked) else {
         return Ok(VmTransition::Unchanged);
     };
-    let (is_source, is_target) = (vm.node == Some(from), migration.target == from);
+    let (is_source, is_target) = (vm.power.node == Some(from), migration.target == from);
     match report {
         MigrationReport::Progress(progress) if is_source => {
             if let Some(operation) = vm.operations.get_mut(OperationKind::Migrate) {
@@ -147,17 +148,18 @@ pub(crate) fn reported(
             Ok(VmTransition::Observed)
         }
         MigrationReport::Received { pid } if is_target => {
-            if let Some(source) = vm.node.filter(|_| tx.rules().remembers_former_nodes() && !vm.spec.publish.is_empty())
+            if let Some(source) =
+                vm.power.node.filter(|_| tx.rules().remembers_former_nodes() && !vm.spec.publish.is_empty())
             {
-                vm.run.record_move(source, from);
+                vm.power.run.record_move(source, from);
             }
             migrated(tx, vm, from, id);
-            let event = vm.switch_over(id, &tx.state.nodes.existing(from)?, *pid);
+            let event = switch_over(vm, id, &tx.state.nodes.existing(from)?, *pid);
             Ok(VmTransition::Changed(event))
         }
         MigrationReport::Failed { reason } if is_source || is_target => {
-            if is_being_drained(tx.state, vm) && vm.retries.failed_targets.len() < DRAIN_FAILURES_MAX {
-                vm.retries.failed_targets.push(migration.target);
+            if is_being_drained(tx.state, vm) && vm.power.retries.failed_targets.len() < DRAIN_FAILURES_MAX {
+                vm.power.retries.failed_targets.push(migration.target);
             }
             Ok(VmTransition::Changed(super::fail(vm, reason)))
         }
@@ -184,10 +186,10 @@ pub(crate) fn prepare_drain(tx: &mut Transaction<'_>, id: NodeId) {
     for vm in ids(obstacles) {
         fail(tx, vm, "one of its nodes is being drained");
     }
-    let tried = tx.state.vms.on_node(id).filter(|vm| !vm.retries.failed_targets.is_empty());
+    let tried = tx.state.vms.on_node(id).filter(|vm| !vm.power.retries.failed_targets.is_empty());
     for vm in ids(tried) {
         tx.update_vm(vm, |_, vm| {
-            vm.retries.failed_targets.clear();
+            vm.power.retries.failed_targets.clear();
             VmTransition::Observed
         });
     }
@@ -198,26 +200,26 @@ fn fail(tx: &mut Transaction<'_>, id: VmId, reason: &str) {
 }
 
 fn is_being_drained(state: &State, vm: &Vm) -> bool {
-    vm.node.is_some_and(|node| state.nodes.is_draining(node))
+    vm.power.node.is_some_and(|node| state.nodes.is_draining(node))
 }
 
-impl Vm {
+impl VmOperations {
     pub(crate) fn begin_migration(&mut self, to: &Node, bandwidth: Option<u64>, seq: u64) -> EventKind {
         let migration = Migration { id: seq, target: to.id, bandwidth, progress: MigrationProgress::default() };
-        self.operations.begin(Work::Migrate(migration));
-        self.operations.last.migration_error = None;
+        self.begin(Work::Migrate(migration));
+        self.last.migration_error = None;
         EventKind::Migrating(to.name.as_str().into())
     }
+}
 
-    fn switch_over(&mut self, id: u64, target: &Node, pid: u32) -> EventKind {
-        self.operations.end(OperationKind::Migrate, Ok(()));
-        self.run.migration_epoch = id;
-        self.retries.failed_targets.clear();
-        (self.node, self.run.pid) = (Some(target.id), Some(pid));
-        self.placement_reason = Some("it was migrated there".into());
-        if self.has_local_disk() {
-            self.volume.id.copy = id;
-        }
-        EventKind::Migrated(target.name.as_str().into())
+fn switch_over(vm: &mut VmDraft, id: u64, target: &Node, pid: u32) -> EventKind {
+    vm.operations.end(OperationKind::Migrate, Ok(()));
+    vm.power.run.migration_epoch = id;
+    vm.power.retries.failed_targets.clear();
+    (vm.power.node, vm.power.run.pid) = (Some(target.id), Some(pid));
+    vm.power.placement_reason = Some("it was migrated there".into());
+    if vm.has_local_disk() {
+        vm.volume.id.copy = id;
     }
+    EventKind::Migrated(target.name.as_str().into())
 }

@@ -13,7 +13,7 @@ pub(crate) mod apply;
 
 use crate::support::keyword_enum::words;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::{EventKind, NodeId, OperationKind, Vm, VmSpec};
+use crate::{EventKind, NodeId, OperationKind, Vm, VmDraft, VmOperations, VmSpec};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -62,42 +62,42 @@ pub enum MigrationReport {
     },
 }
 
-impl Vm {
+impl VmOperations {
     /// The node that it is migrating to.
     pub fn migration_target(&self) -> Option<NodeId> {
-        self.operations.migration().map(|migration| migration.target)
+        self.migration().map(|migration| migration.target)
     }
 
     /// True while the migration with this id is undecided.
     pub fn is_in_migration(&self, id: u64) -> bool {
-        self.operations.migration().is_some_and(|migration| migration.id == id)
+        self.migration().is_some_and(|migration| migration.id == id)
     }
+}
 
-    /// A stand-in for placing and launching the running VM elsewhere: it lacks the changes that await the next start.
-    #[must_use]
-    pub fn as_running(&self) -> Vm {
-        let VmSpec { constraints, place, disk_bytes, allow, egress, nics, nic_bandwidth, iops, bandwidth, .. } =
-            VmSpec::clone(&self.spec);
-        Vm {
-            spec: Arc::new(VmSpec {
-                constraints,
-                place,
-                disk_bytes,
-                allow,
-                egress,
-                nics,
-                nic_bandwidth,
-                iops,
-                bandwidth,
-                ..self.effective_spec().clone()
-            }),
-            ..self.clone()
-        }
+/// A stand-in for placing and launching the running VM elsewhere: it lacks the changes that await the next start.
+#[must_use]
+pub fn as_running(vm: &Vm) -> Vm {
+    let VmSpec { constraints, place, disk_bytes, allow, egress, nics, nic_bandwidth, iops, bandwidth, .. } =
+        VmSpec::clone(&vm.spec);
+    Vm {
+        spec: Arc::new(VmSpec {
+            constraints,
+            place,
+            disk_bytes,
+            allow,
+            egress,
+            nics,
+            nic_bandwidth,
+            iops,
+            bandwidth,
+            ..vm.effective_spec().clone()
+        }),
+        ..vm.clone()
     }
 }
 
 /// Ends the migration with the VM still on its node.
-pub(crate) fn fail(vm: &mut Vm, reason: &str) -> EventKind {
+pub(crate) fn fail(vm: &mut VmDraft, reason: &str) -> EventKind {
     vm.operations.end(OperationKind::Migrate, Err(reason));
     vm.operations.last.migration_error = Some(truncate_message(reason, ERROR_BYTES_MAX));
     EventKind::MigrationFailed(truncate_message(reason, EVENT_MESSAGE_BYTES_MAX))

@@ -12,7 +12,7 @@ pub use verb::DeviceVerb;
 
 use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::support::keyword_enum::words;
-use crate::{CONTAINER_KERNEL, ENTRY_FORMAT_MIN, Firmware, Vm};
+use crate::{CONTAINER_KERNEL, ENTRY_FORMAT_MIN, Firmware, Vm, VmDraft};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -118,12 +118,16 @@ impl Devices {
     fn of(vm: &Vm, mac: Mac) -> Devices {
         let spec = vm.effective_spec();
         let layout = spec.hardware.unwrap_or_default();
-        let nic_slot = if layout == 0 && vm.is_diskless() { 2 } else { 3 };
+        let nic_slot = if layout == 0 && vm.spec.is_diskless() { 2 } else { 3 };
         let pci = |slot, kind| Device { address: Address::Pci(slot), kind };
         let is_sata = spec.disk_bus() == DiskBus::Sata;
-        let iso = vm.own_iso(spec);
+        let iso = vm.boot.own_iso(spec);
         let media = u8::from(iso.is_some()) + u8::from(spec.cdrom.is_some());
-        let drives = media.max(vm.has_iso_image().into()).max(if vm.is_active() { vm.run.cdrom_drives } else { 0 });
+        let drives = media.max(vm.boot.has_iso_image().into()).max(if vm.power.is_active() {
+            vm.power.run.cdrom_drives
+        } else {
+            0
+        });
         let cdrom = |port: u8| {
             let image = iso.filter(|_| port == 0).or(spec.cdrom.as_deref().filter(|_| port + 1 == drives));
             Device { address: cdrom_address(vm, port), kind: DeviceKind::Cdrom { image: image.map(Arc::from) } }
@@ -132,7 +136,7 @@ impl Devices {
         let mut list = Vec::new();
         list.extend(spec.disk_bytes.map(|_| Device { address: disk_address, kind: DeviceKind::Disk }));
         list.push(pci(nic_slot, DeviceKind::Nic { mac }));
-        list.extend(vm.has_firmware().then(|| pci(nic_slot + 3, DeviceKind::Seed)));
+        list.extend(vm.boot.has_firmware().then(|| pci(nic_slot + 3, DeviceKind::Seed)));
         list.extend((0..drives).map(cdrom));
         // In System Management Mode, which Secure Boot needs, Debian 13's GRUB hangs without a VGA card.
         list.extend((spec.has_display() || spec.has_secure_boot()).then(|| pci(9, DeviceKind::Display)));
@@ -144,7 +148,7 @@ impl Devices {
 fn cdrom_address(vm: &Vm, port: u8) -> Address {
     let spec = vm.effective_spec();
     let layout = spec.hardware.unwrap_or_default();
-    let may_lack_virtio = vm.has_iso_image() || spec.disk_bus() == DiskBus::Sata || spec.is_windows();
+    let may_lack_virtio = vm.boot.has_iso_image() || spec.disk_bus() == DiskBus::Sata || spec.is_windows();
     if layout > 0 && !may_lack_virtio {
         // Cloud kernels have no other driver.
         return Address::Scsi(port);
@@ -166,32 +170,43 @@ pub(super) fn layout_since(layout: Option<u8>) -> u8 {
     }
 }
 
+/// The part of a VM that has its virtual hardware.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VmDevices {
+    /// The devices that cannot be hot-plugged. None under older rules; see [`Vm::devices()`].
+    pub fixed: Option<Arc<Devices>>,
+    /// Ordered by slot.
+    pub plugs: Vec<Plug>,
+}
+
 impl Vm {
     pub fn devices(&self) -> Arc<Devices> {
-        self.devices.clone().unwrap_or_else(|| Arc::new(Devices::of(self, self.mac())))
-    }
-
-    /// True if it has a port for qemu-guest-agent and a generation ID. They would only slow the boot of `tiny` and of
-    /// containers, which always run Blixard's own agent.
-    pub fn has_foreign_guest_devices(&self) -> bool {
-        let spec = self.effective_spec();
-        spec.hardware >= Some(3) && !self.is_container() && spec.image != CONTAINER_KERNEL
+        self.devices.fixed.clone().unwrap_or_else(|| Arc::new(Devices::of(self, self.mac())))
     }
 
     /// The MAC address of its first NIC. Only `set mac=` changes it.
     pub fn mac(&self) -> Mac {
-        let stored = self.devices.iter().flat_map(|devices| &devices.list).find_map(|device| match device.kind {
+        let stored = self.devices.fixed.iter().flat_map(|devices| &devices.list).find_map(|device| match device.kind {
             DeviceKind::Nic { mac } => Some(mac),
             _ => None,
         });
         self.spec.mac.or(stored).unwrap_or_else(|| Mac::under_older_rules(self.id))
     }
+}
 
+impl VmDraft {
     /// Makes the stored devices follow the spec.
     pub(super) fn store_devices(&mut self, mac: Mac) {
         let devices = Devices::of(self, mac);
-        if self.devices.as_deref() != Some(&devices) {
-            self.devices = Some(Arc::new(devices));
+        if self.devices.fixed.as_deref() != Some(&devices) {
+            self.devices.fixed = Some(Arc::new(devices));
         }
     }
+}
+
+/// True if it has a port for qemu-guest-agent and a generation ID. They would only slow the boot of `tiny` and of
+/// containers, which always run Blixard's own agent.
+pub fn has_foreign_guest_devices(vm: &Vm) -> bool {
+    let spec = vm.effective_spec();
+    spec.hardware >= Some(3) && !vm.boot.is_container() && spec.image != CONTAINER_KERNEL
 }

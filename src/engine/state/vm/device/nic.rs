@@ -5,7 +5,7 @@ use super::{Mac, PlugPhase, Plugged};
 use crate::attr_table::syntax::{Syntax, parse_address};
 use crate::transaction::Transaction;
 use crate::vm::spec::BANDWIDTH;
-use crate::{ObjectKind, Vm, VmSpec};
+use crate::{ObjectKind, Vm, VmDevices, VmDraft, VmSpec};
 use blixard_text::attrs::shown;
 use blixard_text::{Refusal, name, size};
 use serde::{Deserialize, Serialize};
@@ -43,25 +43,27 @@ impl Vm {
         let spec =
             NicSpec { name: FIRST_NIC.to_owned(), pool: self.spec.pool().to_owned(), ip: self.spec.ip, bandwidth };
         let first = self.ip.map(|ip| (0, VmNic { spec, ip, mac: self.mac() }));
-        first.into_iter().chain(self.plugs.iter().filter_map(|plug| Some((plug.slot, plug.nic()?.clone()))))
+        first.into_iter().chain(self.devices.plugs.iter().filter_map(|plug| Some((plug.slot, plug.nic()?.clone()))))
     }
 
     pub(in crate::vm) fn macs(&self) -> impl Iterator<Item = Mac> {
-        self.plugs.iter().filter_map(|plug| Some(plug.nic()?.mac)).chain([self.mac()])
+        self.devices.plugs.iter().filter_map(|plug| Some(plug.nic()?.mac)).chain([self.mac()])
     }
+}
 
+impl VmDevices {
     pub(super) fn staying_nics(&self) -> impl Iterator<Item = &VmNic> {
         self.plugs.iter().filter(|plug| !matches!(plug.phase, PlugPhase::Removing { .. })).filter_map(|plug| plug.nic())
     }
 }
 
 /// Adds, changes and removes NICs so that the VM has these.
-pub(in crate::vm) fn set_nics(tx: &mut Transaction<'_>, vm: &mut Vm, wanted: &[NicSpec]) -> Result<(), Refusal> {
+pub(in crate::vm) fn set_nics(tx: &mut Transaction<'_>, vm: &mut VmDraft, wanted: &[NicSpec]) -> Result<(), Refusal> {
     let is_same = |spec: &NicSpec, nic: &VmNic| {
         spec.name == nic.spec.name && spec.pool == nic.spec.pool && spec.ip.is_none_or(|ip| ip == nic.ip)
     };
     let mut unwanted = Vec::new();
-    for plug in &mut vm.plugs {
+    for plug in &mut vm.devices.plugs {
         let Plugged::Nic(nic) = &mut plug.device else { continue };
         match wanted.iter().find(|spec| is_same(spec, nic)) {
             Some(spec) => nic.spec = spec.clone(),
@@ -72,18 +74,18 @@ pub(in crate::vm) fn set_nics(tx: &mut Transaction<'_>, vm: &mut Vm, wanted: &[N
         vm.admit_plugging(tx.state)?;
         vm.unplug(*slot, false)?;
     }
-    if !vm.is_active() {
+    if !vm.power.is_active() {
         drop_plugs(tx, vm, |plug| unwanted.contains(&plug.slot));
     }
     for spec in wanted {
-        if !vm.staying_nics().any(|nic| nic.spec == *spec) {
+        if !vm.devices.staying_nics().any(|nic| nic.spec == *spec) {
             add(tx, vm, spec)?;
         }
     }
     Ok(())
 }
 
-fn add(tx: &mut Transaction<'_>, vm: &mut Vm, spec: &NicSpec) -> Result<(), Refusal> {
+fn add(tx: &mut Transaction<'_>, vm: &mut VmDraft, spec: &NicSpec) -> Result<(), Refusal> {
     if let Some((_, old)) = vm.nics().find(|(_, old)| old.spec.name == spec.name || old.spec.pool == spec.pool) {
         let name = old.spec.name;
         return Err(Refusal::busy(format!("NIC '{name}' is busy: the guest still has it; remove it and wait first")));

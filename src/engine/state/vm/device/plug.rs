@@ -13,7 +13,7 @@ use crate::operation::admit;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::vm::VmTransition;
-use crate::{ActualState, EventKind, ObjectKind, OperationKind, State, Vm, VolumeId, Work};
+use crate::{ActualState, EventKind, ObjectKind, OperationKind, State, Vm, VmDevices, VmDraft, VolumeId, Work};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -92,7 +92,7 @@ impl Plug {
     }
 }
 
-impl Vm {
+impl VmDevices {
     pub fn plug_of(&self, volume: VolumeId) -> Option<&Plug> {
         self.plugs.iter().find(|plug| plug.volume() == Some(volume))
     }
@@ -105,12 +105,20 @@ impl Vm {
         self.plugs.iter().any(|plug| plug.volume().is_some())
     }
 
+    /// The next process is launched with the devices that were being added.
+    pub(in crate::vm) fn complete_additions(&mut self) {
+        let adding = self.plugs.iter_mut().filter(|plug| plug.phase == PlugPhase::Adding);
+        adding.for_each(|plug| plug.phase = PlugPhase::Present);
+    }
+}
+
+impl VmDraft {
     /// Checks that a device may be added or removed now.
     pub(crate) fn admit_plugging(&mut self, state: &State) -> Result<(), Refusal> {
-        if self.actual == ActualState::Deleting {
+        if self.power.actual == ActualState::Deleting {
             self.being_deleted()?;
         }
-        if self.is_active() && self.devices().layout == 0 {
+        if self.power.is_active() && self.devices().layout == 0 {
             return Err(Refusal::busy(format!(
                 "{} is busy: its hardware has no hot-plug; stop it first, or 'set hardware=latest' and restart it",
                 self.display_name()
@@ -121,7 +129,7 @@ impl Vm {
     }
 
     pub(crate) fn plug(&mut self, device: Plugged) -> Result<(), Refusal> {
-        let volumes = || self.plugs.iter().filter(|plug| plug.volume().is_some());
+        let volumes = || self.devices.plugs.iter().filter(|plug| plug.volume().is_some());
         let full = |limit: &str| Refusal::no_space(format!("no capacity: {} has {limit}", self.display_name()));
         if let Plugged::Volume { serial, .. } = &device {
             if volumes().count() >= ATTACHED_VOLUMES_MAX {
@@ -131,19 +139,20 @@ impl Vm {
                 return Err(Refusal::exists(format!("a disk with the serial '{serial}' exists already; give serial=")));
             }
         }
-        let slot = SLOTS.into_iter().find(|slot| self.plugs.iter().all(|plug| plug.slot != *slot));
+        let slot = SLOTS.into_iter().find(|slot| self.devices.plugs.iter().all(|plug| plug.slot != *slot));
         let slot = slot.ok_or_else(|| full("no free slot"))?;
-        let phase = if self.is_active() { PlugPhase::Adding } else { PlugPhase::Present };
-        self.plugs.insert(self.plugs.partition_point(|plug| plug.slot < slot), Plug { slot, phase, device });
+        let phase = if self.power.is_active() { PlugPhase::Adding } else { PlugPhase::Present };
+        let position = self.devices.plugs.partition_point(|plug| plug.slot < slot);
+        self.devices.plugs.insert(position, Plug { slot, phase, device });
         Ok(())
     }
 
     pub(crate) fn unplug(&mut self, slot: u8, force: bool) -> Result<(), Refusal> {
-        if self.actual == ActualState::Paused {
+        if self.power.actual == ActualState::Paused {
             let vm = self.display_name();
             return Err(Refusal::busy(format!("{vm} is busy: a paused guest releases no device; resume it first")));
         }
-        let plugs = self.plugs.iter_mut().filter(|plug| plug.slot == slot);
+        let plugs = self.devices.plugs.iter_mut().filter(|plug| plug.slot == slot);
         plugs.for_each(|plug| plug.phase = PlugPhase::Removing { force });
         Ok(())
     }
@@ -152,67 +161,65 @@ impl Vm {
     pub(crate) fn request_device_settings(&mut self, seq: u64) -> Result<(), Refusal> {
         self.check_not_in(OperationKind::Migrate)?;
         self.check_not_in(OperationKind::MoveStorage)?;
-        self.run.device_round = self.is_active().then_some(seq);
+        self.power.run.device_round = self.power.is_active().then_some(seq);
         self.operations.last.device_error = None;
         Ok(())
-    }
-
-    /// The next process is launched with the devices that were being added.
-    pub(in crate::vm) fn complete_additions(&mut self) {
-        let adding = self.plugs.iter_mut().filter(|plug| plug.phase == PlugPhase::Adding);
-        adding.for_each(|plug| plug.phase = PlugPhase::Present);
     }
 }
 
 /// Removes devices, and releases their addresses. Their volumes follow when the VM is stored.
 pub(super) fn drop_plugs(tx: &mut Transaction<'_>, vm: &mut Vm, is_gone: impl Fn(&Plug) -> bool) {
-    for plug in vm.plugs.extract_if(.., |plug| is_gone(plug)) {
+    for plug in vm.devices.plugs.extract_if(.., |plug| is_gone(plug)) {
         if let Some(nic) = plug.nic() {
             tx.state.ipam.release(&nic.spec.pool, vm.id.0, tx.cx.now, tx.cx.seq);
             tx.cx.touch(ObjectKind::Pool);
         }
-        vm.run.hostdev_problems.retain(|problem| plug.hostdev() != Some(problem.name.as_str()));
+        vm.power.run.hostdev_problems.retain(|problem| plug.hostdev() != Some(problem.name.as_str()));
     }
 }
 
 /// Applies the outcome of a change. After an error the VM has the devices that it had before.
 pub(in crate::vm) fn reported(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     change: DeviceChange,
     error: Option<&str>,
 ) -> VmTransition {
     let is_changed = |plug: &Plug| plug.pending_change() == Some(change);
     match (change, error) {
-        (DeviceChange::Settings { round }, _) if vm.run.device_round == Some(round) => vm.run.device_round = None,
-        _ if !vm.plugs.iter().any(is_changed) => return VmTransition::Unchanged,
+        (DeviceChange::Settings { round }, _) if vm.power.run.device_round == Some(round) => {
+            vm.power.run.device_round = None
+        }
+        _ if !vm.devices.plugs.iter().any(is_changed) => return VmTransition::Unchanged,
         (DeviceChange::Add { .. }, Some(_)) | (DeviceChange::Remove { .. }, None) => drop_plugs(tx, vm, is_changed),
-        _ => vm.plugs.iter_mut().filter(|plug| is_changed(plug)).for_each(|plug| plug.phase = PlugPhase::Present),
+        _ => {
+            vm.devices.plugs.iter_mut().filter(|plug| is_changed(plug)).for_each(|plug| plug.phase = PlugPhase::Present)
+        }
     }
     if let Some(error) = error {
         vm.operations.last.device_error = Some(truncate_message(error, ERROR_BYTES_MAX));
-        Arc::make_mut(&mut vm.spec).nics = vm.staying_nics().map(|nic| nic.spec.clone()).collect();
-        Arc::make_mut(&mut vm.spec).hostdevs = vm.staying_hostdevs().map(str::to_owned).collect();
+        Arc::make_mut(&mut vm.spec).nics = vm.devices.staying_nics().map(|nic| nic.spec.clone()).collect();
+        Arc::make_mut(&mut vm.spec).hostdevs = vm.devices.staying_hostdevs().map(str::to_owned).collect();
     }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Devices, error.map_or(Ok(()), Err)))
 }
 
 /// Completes the changes of a VM without a process, and keeps an operation for as long as any is under way.
-pub(in crate::vm) fn track(tx: &mut Transaction<'_>, vm: &mut Vm) {
-    if !vm.is_active() {
-        let is_deleted = vm.actual == ActualState::Deleting;
+pub(in crate::vm) fn track(tx: &mut Transaction<'_>, vm: &mut VmDraft) {
+    if !vm.power.is_active() {
+        let is_deleted = vm.power.actual == ActualState::Deleting;
         drop_plugs(tx, vm, |plug| {
             matches!(plug.phase, PlugPhase::Removing { .. }) || is_deleted && plug.volume().is_some()
         });
-        vm.complete_additions();
-        vm.run.device_round = None;
+        vm.devices.complete_additions();
+        vm.power.run.device_round = None;
     }
     tx.cx.unsettled_volumes.extend(tx.state.volumes.related_to(vm.id).map(|volume| volume.id));
     let awaited = tx.state.volumes.attached_to(vm).find(|volume| tx.state.is_volume_changing(volume, Some(vm)));
     let problem = awaited.and_then(|volume| Some(format!("volume '{}': {}", volume.name, volume.error.as_ref()?)));
     let is_changing = awaited.is_some() && !vm.volume.is_missing()
-        || vm.run.device_round.is_some()
-        || vm.plugs.iter().any(|plug| plug.phase != PlugPhase::Present);
+        || vm.power.run.device_round.is_some()
+        || vm.devices.plugs.iter().any(|plug| plug.phase != PlugPhase::Present);
     let operations = &mut vm.operations;
     match operations.get_mut(OperationKind::Devices) {
         Some(operation) if is_changing => operation.problem = problem.map(Arc::from),

@@ -5,7 +5,7 @@ use crate::transaction::Transaction;
 use crate::vm::VmTransition;
 use crate::vm::change::set_vm;
 use crate::volume::named::attach::{attach, detach};
-use crate::{EventKind, SpecChanges, Vm};
+use crate::{EventKind, SpecChanges, Vm, VmDraft};
 use blixard_text::attrs::{quote, shown};
 use blixard_text::{Refusal, size, yes_no};
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,11 @@ pub enum DeviceVerb {
     },
 }
 
-pub(in crate::vm) fn apply(tx: &mut Transaction<'_>, vm: &mut Vm, verb: &DeviceVerb) -> Result<VmTransition, Refusal> {
+pub(in crate::vm) fn apply(
+    tx: &mut Transaction<'_>,
+    vm: &mut VmDraft,
+    verb: &DeviceVerb,
+) -> Result<VmTransition, Refusal> {
     let mut changes = SpecChanges::default();
     let nics = changes.nics.insert(vm.spec.nics.clone());
     let position = |name: &str| {
@@ -67,11 +71,11 @@ pub(in crate::vm) fn apply(tx: &mut Transaction<'_>, vm: &mut Vm, verb: &DeviceV
     set_vm(tx, vm, None, &changes)
 }
 
-fn eject(tx: &mut Transaction<'_>, vm: &mut Vm, image: Option<&str>) -> Result<VmTransition, Refusal> {
+fn eject(tx: &mut Transaction<'_>, vm: &mut VmDraft, image: Option<&str>) -> Result<VmTransition, Refusal> {
     let is_ejected = |name: &str| image.is_none_or(|image| image == name);
     let specs = [&*vm.spec, vm.effective_spec()];
     let changes = SpecChanges {
-        ejected: specs.iter().filter_map(|spec| vm.own_iso(spec)).any(is_ejected).then_some(true),
+        ejected: specs.iter().filter_map(|spec| vm.boot.own_iso(spec)).any(is_ejected).then_some(true),
         cdrom: specs.iter().filter_map(|spec| spec.cdrom.as_deref()).any(is_ejected).then(String::new),
         ..SpecChanges::default()
     };
@@ -82,13 +86,13 @@ fn eject(tx: &mut Transaction<'_>, vm: &mut Vm, image: Option<&str>) -> Result<V
     }
 }
 
-fn insert(tx: &mut Transaction<'_>, vm: &mut Vm, image: &str) -> Result<VmTransition, Refusal> {
-    if drives(vm) == 0 && vm.is_active() {
+fn insert(tx: &mut Transaction<'_>, vm: &mut VmDraft, image: &str) -> Result<VmTransition, Refusal> {
+    if drives(vm) == 0 && vm.power.is_active() {
         let vm = vm.display_name();
         return Err(Refusal::busy(format!("{vm} is busy: it runs without a CD-ROM drive; set cdrom= and restart it")));
     }
     tx.check_image_ready(image)?;
-    let ejected = (vm.has_iso_image() && drives(vm) == 1).then_some(true);
+    let ejected = (vm.boot.has_iso_image() && drives(vm) == 1).then_some(true);
     change_media(tx, vm, &SpecChanges { ejected, cdrom: Some(image.to_owned()), ..SpecChanges::default() })
 }
 
@@ -97,13 +101,13 @@ fn drives(vm: &Vm) -> u8 {
 }
 
 /// Like `set`, but a running guest gets the change too, and keeps its drives.
-fn change_media(tx: &mut Transaction<'_>, vm: &mut Vm, changes: &SpecChanges) -> Result<VmTransition, Refusal> {
+fn change_media(tx: &mut Transaction<'_>, vm: &mut VmDraft, changes: &SpecChanges) -> Result<VmTransition, Refusal> {
     let change = set_vm(tx, vm, None, changes)?;
-    if !vm.is_active() {
+    if !vm.power.is_active() {
         return Ok(change);
     }
-    vm.run.cdrom_drives = drives(vm);
-    vm.run.started_spec = Some(Arc::new(vm.effective_spec().with_changes(changes)));
+    vm.power.run.cdrom_drives = drives(vm);
+    vm.power.run.started_spec = Some(Arc::new(vm.effective_spec().with_changes(changes)));
     vm.request_device_settings(tx.cx.seq).map(|()| VmTransition::Changed(EventKind::Set))
 }
 

@@ -19,7 +19,6 @@ pub use serving::{ServingChanges, ServingSpec};
 
 use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 use super::device::{BootOrder, DiskBus, Display, Mac, NicModel, NicSpec, layout_since};
-use crate::TreeAccess;
 use crate::attr_table::syntax::{Number, Size, check_range};
 use crate::attr_table::{Table, spec_and_changes};
 use crate::job::spec::secrets::secrets_since;
@@ -27,7 +26,9 @@ use crate::network::EgressRule;
 use crate::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES, Rules};
 use crate::support::keyword_enum::words;
 use crate::support::rare::Rare;
-use crate::{Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward};
+use crate::{
+    Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward, TreeAccess,
+};
 use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -272,6 +273,10 @@ impl VmSpec {
     /// The memory and CPUs that a start needs.
     pub(crate) fn size(&self) -> Allocation {
         Allocation { memory_bytes: self.memory_bytes, cpus: self.cpus.into(), disk_bytes: 0 }
+    }
+
+    pub fn is_diskless(&self) -> bool {
+        self.disk_bytes.is_none()
     }
 
     pub fn is_protected(&self) -> bool {

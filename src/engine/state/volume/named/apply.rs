@@ -109,7 +109,7 @@ pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeC
     let needed = if volume.owner == old.owner { volume.usage().minus(old.usage()) } else { volume.usage() };
     tx.state.check_user_quota(&volume.owner, needed)?;
     if let Some(vm) = volume.vm.and_then(|id| tx.state.vms.get(id))
-        && vm.is_active()
+        && vm.power.is_active()
     {
         tx.edit_vm(vm.id, |tx, vm| {
             vm.request_device_settings(tx.cx.seq)?;

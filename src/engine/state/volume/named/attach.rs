@@ -5,16 +5,17 @@ use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, check_serial};
 use crate::transaction::Transaction;
 use crate::vm::device::{PlugPhase, Plugged};
+use crate::vm::{check_not_active, check_unprotected};
 use crate::volume::snapshot::CHAIN_MAX;
 use crate::{
-    AccessTarget, Contents, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmSpec,
-    VmTransition,
+    AccessTarget, Contents, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmDraft,
+    VmSpec, VmTransition,
 };
 use blixard_text::{Code, Refusal};
 
 pub(crate) fn attach(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     name: &str,
     serial: Option<&str>,
 ) -> Result<VmTransition, Refusal> {
@@ -23,7 +24,7 @@ pub(crate) fn attach(
     let serial = serial.unwrap_or(name);
     check_serial(serial)?;
     let plugged = Plugged::Volume { id: volume.id, serial: serial.into() };
-    match vm.plug_of(volume.id) {
+    match vm.devices.plug_of(volume.id) {
         Some(plug) if matches!(plug.phase, PlugPhase::Removing { .. }) => {
             return Err(volume.busy("it is being detached; wait for that"));
         }
@@ -50,7 +51,7 @@ pub(crate) fn attach(
     }
     check_volume_failover(&vm.spec, &volume).and(check_volume_failover(vm.effective_spec(), &volume))?;
     vm.admit_plugging(tx.state)?;
-    if let Some(node) = vm.node.filter(|node| volume.nodes().all(|at| at != *node)) {
+    if let Some(node) = vm.power.node.filter(|node| volume.nodes().all(|at| at != *node)) {
         check_fits(tx.state, node, &volume, if volume.is_local() { volume.space_bytes() } else { 0 })?;
     }
     vm.plug(plugged)?;
@@ -59,7 +60,7 @@ pub(crate) fn attach(
 }
 
 /// `volume=`. A volume that is attached already keeps its serial.
-pub(crate) fn attach_missing(tx: &mut Transaction<'_>, vm: &mut Vm, names: &[String]) -> Result<(), Refusal> {
+pub(crate) fn attach_missing(tx: &mut Transaction<'_>, vm: &mut VmDraft, names: &[String]) -> Result<(), Refusal> {
     for name in names {
         if !tx.state.volumes.is_attached(name, vm) {
             attach(tx, vm, name, None)?;
@@ -70,7 +71,7 @@ pub(crate) fn attach_missing(tx: &mut Transaction<'_>, vm: &mut Vm, names: &[Str
 }
 
 /// Deletes a stopped VM, and the volumes that expire with it.
-pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut VmDraft) -> Result<VmTransition, Refusal> {
     let change = vm.delete()?;
     for volume in tx.state.volumes.clone().attached_to(vm) {
         if volume.expires_with(vm) {
@@ -81,7 +82,7 @@ pub(crate) fn delete_with_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Resu
 }
 
 /// `delete volumes=yes`: deletes a stopped VM and all its volumes, or nothing.
-pub(crate) fn delete_with_all_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+pub(crate) fn delete_with_all_volumes(tx: &mut Transaction<'_>, vm: &mut VmDraft) -> Result<VmTransition, Refusal> {
     let change = vm.delete()?;
     check_volumes_deletable(tx.state, vm)?;
     for volume in tx.state.volumes.clone().attached_to(vm) {
@@ -100,9 +101,9 @@ pub(crate) fn check_volumes_deletable(state: &State, vm: &Vm) -> Result<(), Refu
     Ok(())
 }
 
-pub(crate) fn detach(state: &State, vm: &mut Vm, name: &str, force: bool) -> Result<VmTransition, Refusal> {
+pub(crate) fn detach(state: &State, vm: &mut VmDraft, name: &str, force: bool) -> Result<VmTransition, Refusal> {
     let volume = state.volumes.existing_named(name)?;
-    let Some(slot) = vm.plug_of(volume.id).map(|plug| plug.slot) else {
+    let Some(slot) = vm.devices.plug_of(volume.id).map(|plug| plug.slot) else {
         let elsewhere = |other| Refusal::invalid(format!("invalid volume={name}: it is attached to vm {other}"));
         return volume.vm.map_or(Ok(VmTransition::Unchanged), |other| Err(elsewhere(other)));
     };
@@ -122,7 +123,7 @@ pub(crate) fn check_volume_failover(spec: &VmSpec, volume: &NamedVolume) -> Resu
 }
 
 /// Checks that each volume can get another layer, and makes the next snapshot's id higher than those of their layers.
-pub(crate) fn prepare_snapshot(tx: &Transaction<'_>, vm: &mut Vm, is_temporary: bool) -> Result<(), Refusal> {
+pub(crate) fn prepare_snapshot(tx: &Transaction<'_>, vm: &mut VmDraft, is_temporary: bool) -> Result<(), Refusal> {
     let mut last_id = vm.volume.last_snapshot_id;
     let mut needed = Usage { disk_bytes: vm.spec.disk_bytes.unwrap_or_default(), ..Usage::default() };
     for volume in tx.state.volumes.attached_to(vm) {
@@ -164,7 +165,8 @@ pub(crate) fn repeat_searches(tx: &mut Transaction<'_>, vm: &Vm) {
 impl State {
     /// True while the volume has work, is being searched for, or has yet to follow its VM.
     pub fn is_volume_changing(&self, volume: &NamedVolume, vm: Option<&Vm>) -> bool {
-        let is_away = volume.check_usable().is_ok() && vm.is_some_and(|vm| vm.node.is_some() && vm.node != volume.node);
+        let is_away = volume.check_usable().is_ok()
+            && vm.is_some_and(|vm| vm.power.node.is_some() && vm.power.node != volume.node);
         volume.work.is_some() || is_away || volume.contents.search().is_some_and(|search| search.is_open(self))
     }
 
@@ -172,7 +174,7 @@ impl State {
     pub fn check_volume_unused(&self, volume: &NamedVolume) -> Result<(), Refusal> {
         let is_harmless = |kind| matches!(kind, OperationKind::Restore | OperationKind::Devices);
         let Some(vm) = volume.vm.and_then(|id| self.vms.get(id)) else { return Ok(()) };
-        vm.check_not_active("the data of its volumes can be read or written")?;
+        check_not_active(vm, "the data of its volumes can be read or written")?;
         let kinds = vm.operations.iter().map(|operation| operation.work.kind());
         kinds.filter(|kind| !is_harmless(*kind)).try_for_each(|kind| vm.check_not_in(kind))
     }
@@ -194,7 +196,7 @@ impl State {
             Some(vm) if vm.operations.restore().is_some_and(|restore| restore.volumes.contains(&volume.id)) => Ok(()),
             _ if !volume.layers.is_empty() => Err(volume.busy("it is in snapshots; remove them first")),
             _ if volume.contents == Contents::Blank && volume.inherited_identity.is_some() => Ok(()),
-            vm => vm.map_or(Ok(()), |vm| vm.check_unprotected()),
+            vm => vm.map_or(Ok(()), |vm| check_unprotected(vm)),
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::vm::spec::UNIT_BYTES;
 use crate::volume::storage_id::is_ceph;
 use crate::{
     AccessTarget, Contents, DiskFormat, DiskId, EventKind, Node, NodeId, OperationKind, Permission, Reply, SnapshotId,
-    State, Vm, VmId, VolumeId,
+    State, Vm, VmDraft, VmId, VolumeId,
 };
 use blixard_text::attrs::quote;
 use blixard_text::{Refusal, size};
@@ -145,13 +145,13 @@ fn resolve(
 /// Gives a clone a copy of each volume in its snapshot.
 pub(crate) fn clone_volumes(
     tx: &mut Transaction<'_>,
-    clone: &mut Vm,
+    clone: &mut VmDraft,
     source: &Vm,
     snapshot: SnapshotId,
 ) -> Result<(), Refusal> {
     let volumes = tx.state.volumes.clone();
     let mut members = Vec::from_iter(volumes.in_snapshot(source, snapshot));
-    members.sort_by_key(|(volume, _)| source.plug_of(volume.id).map_or(u8::MAX, |plug| plug.slot));
+    members.sort_by_key(|(volume, _)| source.devices.plug_of(volume.id).map_or(u8::MAX, |plug| plug.slot));
     for (volume, layer) in members {
         check_volume_failover(&clone.spec, volume)?;
         let node = node_to_read(tx.state, volume)?;
@@ -216,7 +216,12 @@ pub(crate) fn unchecked_draft(tx: &Transaction<'_>, name: &str, owner: &str) -> 
 }
 
 /// A new volume that is plugged into a stopped VM. If the name is taken, it gets the VM's number or a higher one.
-pub(crate) fn draft_for(tx: &Transaction<'_>, vm: &mut Vm, name: &str, serial: &str) -> Result<NamedVolume, Refusal> {
+pub(crate) fn draft_for(
+    tx: &Transaction<'_>,
+    vm: &mut VmDraft,
+    name: &str,
+    serial: &str,
+) -> Result<NamedVolume, Refusal> {
     check_serial(name).and(check_serial(serial))?;
     let numbered = (vm.id.0..u64::MAX).map(|number| numbered_name(name, number));
     let name = std::iter::once(name.to_owned()).chain(numbered).find(|name| tx.state.volumes.named(name).is_none());

@@ -5,7 +5,7 @@ use crate::support::check::check_all;
 
 pub(crate) fn check_volumes(state: &State) -> Result<(), String> {
     for volume in state.volumes.iter() {
-        let holders = state.vms.iter().filter(|vm| vm.plug_of(volume.id).is_some());
+        let holders = state.vms.iter().filter(|vm| vm.devices.plug_of(volume.id).is_some());
         let invariants = [
             (holders.map(|vm| vm.id).eq(volume.vm), "only its VM has it plugged"),
             (volume.nodes().all(|node| state.nodes.contains(node)), "its nodes exist"),
@@ -15,7 +15,7 @@ pub(crate) fn check_volumes(state: &State) -> Result<(), String> {
         ];
         check_all(&invariants, || format!("{volume:?}"))?;
     }
-    let mut plugged = state.vms.iter().flat_map(|vm| &vm.plugs).filter_map(|plug| plug.volume());
+    let mut plugged = state.vms.iter().flat_map(|vm| &vm.devices.plugs).filter_map(|plug| plug.volume());
     let invariants = [
         (plugged.all(|id| state.volumes.get(id).is_some()), "plugged volumes exist"),
         (state.volumes.are_indexes_right(), "the indexes match"),

@@ -6,7 +6,10 @@ use super::settle::{remove_volume, store_volume};
 use super::{NamedVolume, VolumeChanges, VolumeOrigin, VolumeState, apply, create};
 use crate::transaction::Transaction;
 use crate::vm::device::Plugged;
-use crate::{AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VmTransition, VolumeId};
+use crate::volume::snapshot::clone::volume_node;
+use crate::{
+    AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VmDraft, VmTransition, VolumeId,
+};
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +28,9 @@ pub struct SavedVolume {
 
 /// The VM's volume with the saved serial.
 fn attached<'a>(state: &'a State, vm: &Vm, saved: &SavedVolume) -> Option<&'a NamedVolume> {
-    state.volumes.get(vm.plugs.iter().filter(|plug| plug.name() == saved.serial).find_map(|plug| plug.volume())?)
+    state
+        .volumes
+        .get(vm.devices.plugs.iter().filter(|plug| plug.name() == saved.serial).find_map(|plug| plug.volume())?)
 }
 
 pub(crate) fn is_missing(state: &State, vm: &Vm, saved: &SavedVolume) -> bool {
@@ -37,7 +42,7 @@ pub(crate) fn is_missing(state: &State, vm: &Vm, saved: &SavedVolume) -> bool {
 /// A missing volume gives way to a new one with another directory, so its own files are safe if they turn up.
 pub(crate) fn reserve_volume(
     tx: &mut Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     saved: &SavedVolume,
     replace: bool,
     is_trial: bool,
@@ -48,7 +53,7 @@ pub(crate) fn reserve_volume(
         if old.contents == Contents::Present {
             return replace.then(|| reserve_intact(tx, old, saved)).transpose();
         }
-        vm.plugs.retain(|plug| plug.volume() != Some(old.id));
+        vm.devices.plugs.retain(|plug| plug.volume() != Some(old.id));
         remove_volume(tx, old);
     }
     let name = old.as_ref().map_or(&*saved.name, |old| &old.name);
@@ -56,7 +61,7 @@ pub(crate) fn reserve_volume(
     let name = if is_trial { create::numbered_name(name, vm.id.0) } else { name.to_owned() };
     let draft = create::draft_for(tx, vm, &name, &saved.serial)?;
     let mut volume = NamedVolume { contents: Contents::Blank, is_copy_for_vm: is_trial, ..draft };
-    let node = tx.state.nodes.existing(vm.volume_node()?)?;
+    let node = tx.state.nodes.existing(volume_node(vm)?)?;
     let storage = saved.storage.as_deref().and_then(|name| tx.state.storage_id(Some(name)).ok());
     let storage = storage.filter(|id| tx.state.can_reach(&node, id.as_deref()));
     volume.shared_storage =
@@ -98,7 +103,7 @@ pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &Vo
         volume.shared_storage = tx.state.storage_id(changes.storage.as_deref())?;
     }
     let vm = old.vm.map(|id| tx.state.vms.existing(id)).transpose()?;
-    let node = vm.as_ref().and_then(|vm| vm.node).or_else(|| roomiest(tx.state, &volume, |_| true));
+    let node = vm.as_ref().and_then(|vm| vm.power.node).or_else(|| roomiest(tx.state, &volume, |_| true));
     let node = node.ok_or_else(|| Refusal::no_space("no capacity: no node takes new work; see nodes/list"))?;
     remove_volume(tx, &old);
     if let Some(vm) = vm {
@@ -113,8 +118,8 @@ pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &Vo
     create::start(tx, volume, VolumeOrigin::Empty, node).map(|id| Reply::Created(id.0))
 }
 
-fn replug(vm: &mut Vm, old: VolumeId, new: VolumeId) {
-    for plug in vm.plugs.iter_mut().filter(|plug| plug.volume() == Some(old)) {
+fn replug(vm: &mut VmDraft, old: VolumeId, new: VolumeId) {
+    for plug in vm.devices.plugs.iter_mut().filter(|plug| plug.volume() == Some(old)) {
         plug.device = Plugged::Volume { id: new, serial: plug.name().into() };
     }
 }
@@ -132,13 +137,13 @@ fn reserve_intact(tx: &mut Transaction<'_>, volume: &NamedVolume, saved: &SavedV
 }
 
 /// Removes a new volume that was never written, and puts back the one that it displaced.
-pub(crate) fn undo_reservation(tx: &mut Transaction<'_>, vm: &mut Vm, id: VolumeId, displaced: &[NamedVolume]) {
+pub(crate) fn undo_reservation(tx: &mut Transaction<'_>, vm: &mut VmDraft, id: VolumeId, displaced: &[NamedVolume]) {
     let Some(blank) = tx.state.volumes.get(id).filter(|volume| volume.contents == Contents::Blank).cloned() else {
         return;
     };
     remove_volume(tx, &blank);
     let Some(mut old) = displaced.iter().find(|old| old.name == blank.name).cloned() else {
-        return vm.plugs.retain(|plug| plug.volume() != Some(id));
+        return vm.devices.plugs.retain(|plug| plug.volume() != Some(id));
     };
     replug(vm, id, old.id);
     old.contents.repeat_search(tx.cx.seq);

@@ -10,7 +10,7 @@ use crate::vm::device::PlugPhase;
 use crate::vm::follow_up;
 use crate::{
     ActualState, Contents, DiskJob, DiskWriteStatus, EventKind, Node, NodeId, ObjectKind, OperationId, OperationKind,
-    State, Subject, Vm, VmId, VmTransition,
+    State, Subject, Vm, VmDraft, VmId, VmTransition,
 };
 use std::sync::Arc;
 
@@ -100,7 +100,7 @@ pub(crate) fn settle_volumes(tx: &mut Transaction<'_>) {
 }
 
 /// Updates a VM whose volumes have changed.
-fn follow_volumes(tx: &mut Transaction<'_>, vm: &mut Vm) -> VmTransition {
+fn follow_volumes(tx: &mut Transaction<'_>, vm: &mut VmDraft) -> VmTransition {
     let was_waiting = vm.operations.has(OperationKind::Devices);
     let old_problem = device_problem(vm);
     follow_up::before_store(tx, vm);
@@ -131,7 +131,11 @@ pub(crate) fn settle_volumes_on(tx: &mut Transaction<'_>, node: NodeId) {
 /// Makes the next change, and returns its event if it has one.
 fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
     let state = &*tx.state;
-    let vm = volume.vm.and_then(|id| state.vms.get(id)).filter(|vm| vm.plug_of(volume.id).is_some()).map(AsRef::as_ref);
+    let vm = volume
+        .vm
+        .and_then(|id| state.vms.get(id))
+        .filter(|vm| vm.devices.plug_of(volume.id).is_some())
+        .map(AsRef::as_ref);
     if let Some(former) = volume.vm.take_if(|_| vm.is_none()) {
         volume.layers.iter_mut().for_each(|layer| layer.was_detached = true);
         volume.is_copy_for_vm = false;
@@ -142,7 +146,8 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
         volume.layers.extend(new_layer(vm, volume));
         // A merge that has changed no file must not delay a start.
         volume.work.take_if(|work| {
-            vm.actual == ActualState::Starting && matches!(work.task, VolumeTask::Merge { is_prepared: false, .. })
+            vm.power.actual == ActualState::Starting
+                && matches!(work.task, VolumeTask::Merge { is_prepared: false, .. })
         });
     }
     release_layers(state, volume);
@@ -172,7 +177,7 @@ fn step(tx: &Transaction<'_>, volume: &mut NamedVolume) -> Option<EventKind> {
 /// The layer for a snapshot that the VM has just begun.
 fn new_layer(vm: &Vm, volume: &NamedVolume) -> Option<Layer> {
     let DiskJob::Take(id) = vm.operations.disk_job()? else { return None };
-    let layer = Layer::new(id, Some(vm.id), vm.plug_of(volume.id)?.name().into(), volume.settings.bytes);
+    let layer = Layer::new(id, Some(vm.id), vm.devices.plug_of(volume.id)?.name().into(), volume.settings.bytes);
     let is_temporary = vm.volume.snapshot(id)?.is_temporary;
     volume.layers.last().is_none_or(|last| last.id < id).then_some(Layer { is_temporary, ..layer })
 }
@@ -196,12 +201,12 @@ fn release_layers(state: &State, volume: &mut NamedVolume) {
 
 /// A merge runs in the VM's process or without one, so it must not begin while that may be opening the volume.
 fn allows_merge(state: &State, vm: &Vm, volume: &NamedVolume) -> bool {
-    !matches!(vm.actual, ActualState::Starting | ActualState::Stopping)
+    !matches!(vm.power.actual, ActualState::Starting | ActualState::Stopping)
         && vm
             .operations
             .iter()
             .all(|operation| matches!(operation.work.kind(), OperationKind::Devices | OperationKind::MoveStorage))
-        && vm.plug_of(volume.id).is_some_and(|plug| plug.phase == PlugPhase::Present)
+        && vm.devices.plug_of(volume.id).is_some_and(|plug| plug.phase == PlugPhase::Present)
         && state.volumes.attached_to(vm).all(|other| other.state() != VolumeState::Merging)
 }
 
@@ -212,14 +217,14 @@ fn writer(state: &State, volume: &NamedVolume, vm: Option<&Vm>) -> Option<NodeId
         return volume.node;
     }
     let staying = current.filter(|node| node.is_live() && !state.nodes.is_evacuating_disks(node.id));
-    let wanted = vm.and_then(|vm| vm.node).or(staying.map(|node| node.id));
+    let wanted = vm.and_then(|vm| vm.power.node).or(staying.map(|node| node.id));
     wanted.or_else(|| roomiest(state, volume, |_| true)).or(volume.node)
 }
 
 /// Starts, redirects or cancels the move of a local volume.
 fn follow(state: &State, volume: &mut NamedVolume, vm: Option<&Vm>, seq: u64) -> Option<EventKind> {
     let from = volume.node?;
-    if vm.is_some_and(|vm| vm.recovery_target_of(Some(volume.id)).is_some()) {
+    if vm.is_some_and(|vm| vm.operations.recovery_target_of(Some(volume.id)).is_some()) {
         // Its node is lost, and a move would compete with the recovery for the place on the target.
         return None;
     }
@@ -236,7 +241,7 @@ fn follow(state: &State, volume: &mut NamedVolume, vm: Option<&Vm>, seq: u64) ->
     if has_other_work || volume.contents != Contents::Present || state.volumes.is_read(volume.id) {
         return None;
     }
-    let target = match vm.and_then(|vm| vm.node) {
+    let target = match vm.and_then(|vm| vm.power.node) {
         Some(node) => Some(node).filter(|node| *node != from),
         None if is_evacuated && !volume.stays_in_drain => drain_target(state, volume, from),
         None => None,

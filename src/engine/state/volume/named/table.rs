@@ -87,12 +87,16 @@ impl NamedVolumes {
 
     /// In the order of their slots.
     pub fn attached_to<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a NamedVolume> {
-        vm.plugs.iter().filter_map(|plug| self.get(plug.volume()?))
+        vm.devices.plugs.iter().filter_map(|plug| self.get(plug.volume()?))
     }
 
     /// The same, without those that are being added or removed.
     pub fn plugged_into<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a NamedVolume> {
-        vm.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present).filter_map(|plug| self.get(plug.volume()?))
+        vm.devices
+            .plugs
+            .iter()
+            .filter(|plug| plug.phase == PlugPhase::Present)
+            .filter_map(|plug| self.get(plug.volume()?))
     }
 
     /// The volumes in a snapshot, except for those that now have another owner than the VM.

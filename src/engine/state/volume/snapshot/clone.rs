@@ -1,6 +1,6 @@
 //! Clones: new VMs whose disks are copied from a snapshot, on the node that has it.
 
-use super::verbs::take_temporary;
+use super::verbs::{lasting_snapshot, take_temporary};
 use crate::attr_table::Heir;
 use crate::operation::admit::admit_reader;
 use crate::scheduler::vm_placement::place;
@@ -12,7 +12,7 @@ use crate::volume::named::create::clone_volumes;
 use crate::volume::named::settle::settle_volumes;
 use crate::{
     AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, NodeId, OperationKind, Permission, Reply,
-    SnapshotId, State, Vm, VmSpec, Work,
+    SnapshotId, State, Vm, VmDraft, VmSpec, Work,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -33,14 +33,14 @@ pub(crate) fn clone_vm(
 pub(crate) fn clone_current(tx: &mut Transaction<'_>, source: &Vm, name: Option<&str>) -> Result<Reply, Refusal> {
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "vms/new")?;
     let is_unused =
-        source.actual == ActualState::Defined && !source.volume.is_missing() && source.operations.is_empty();
-    if (source.is_diskless() || is_unused) && !source.has_volumes() {
+        source.power.actual == ActualState::Defined && !source.volume.is_missing() && source.operations.is_empty();
+    if (source.spec.is_diskless() || is_unused) && !source.devices.has_volumes() {
         return create(tx, source, name, None);
     }
     let mut taken = None;
     tx.edit_vm(source.id, |tx, source| {
         let (snapshot, transition) = take_temporary(tx, source, "clone")?;
-        taken = Some((source.volume_node()?, snapshot));
+        taken = Some((volume_node(source)?, snapshot));
         Ok(transition)
     })?;
     // This records the snapshot in the VM's volumes.
@@ -86,28 +86,29 @@ pub(super) fn draft(
     name: Option<&str>,
     spec: &VmSpec,
     from: Option<(NodeId, SnapshotId)>,
-) -> Result<Vm, Refusal> {
+) -> Result<VmDraft, Refusal> {
     // A restored disk is complete, and its image may have been lost with the site.
-    let has_whole_disk = from.is_some() && source.boot.is_some() && source.volume.is_self_contained;
+    let has_whole_disk = from.is_some() && source.boot.image.is_some() && source.volume.is_self_contained;
     let can_lack_image = has_whole_disk && spec.image == source.spec.image && tx.rules().clones_without_image();
     let need = if can_lack_image { ImageNeed::Record } else { ImageNeed::Data };
-    let mut clone = Vm { userdata: source.userdata.clone(), ..admit_vm(tx, name, spec, &tx.account(), need)? };
+    let mut clone = admit_vm(tx, name, spec, &tx.account(), need)?;
+    clone.boot.userdata.clone_from(&source.boot.userdata);
     let Some((node, snapshot)) = from else { return Ok(clone) };
     check_storage(spec, source.volume.shared_storage.as_ref())?;
-    if source.first_image.is_some() {
-        clone.boot.clone_from(&source.boot);
-        clone.first_image.clone_from(&source.first_image);
+    if source.boot.first_image.is_some() {
+        clone.boot.image.clone_from(&source.boot.image);
+        clone.boot.first_image.clone_from(&source.boot.first_image);
     }
-    clone.last_boot = source.volume.snapshot(snapshot).and_then(|snapshot| snapshot.last_boot.clone());
-    clone.ssh_key_changes.clone_from(&source.ssh_key_changes);
+    clone.boot.last_boot = source.volume.snapshot(snapshot).and_then(|snapshot| snapshot.last_boot.clone());
+    clone.boot.ssh_key_changes.clone_from(&source.boot.ssh_key_changes);
     // The seed's boothook gives such an instance its own machine id.
-    clone.instance_id = clone.instance_id.map(|id| format!("{id}-clone").into());
+    clone.boot.instance_id = clone.boot.instance_id.take().map(|id| format!("{id}-clone").into());
     clone.volume.shared_storage = source.volume.shared_storage.clone();
     clone.volume.is_self_contained = source.volume.is_self_contained;
     clone.volume.is_unfinished_clone = true;
     clone.volume.reserved_bytes = source.shared_layer_bytes(snapshot);
     check_disk_fits(tx.state, &clone, node)?;
-    clone.place_stopped(node, "its disk was cloned there");
+    clone.power.place_stopped(node, "its disk was cloned there");
     clone_volumes(tx, &mut clone, source, snapshot)?;
     tx.state.check_user_quota(&clone.owner, clone.usage())?;
     clone.operations.begin(Work::Disk(DiskJob::CloneFrom { vm: source.id, snapshot }));
@@ -127,13 +128,9 @@ fn check_disk_fits(state: &State, vm: &Vm, node: NodeId) -> Result<(), Refusal> 
 impl Vm {
     /// The node and the id of a snapshot that a clone or an image can be made from now.
     pub(crate) fn snapshot_to_copy(&self, state: &State, name: &str) -> Result<(NodeId, SnapshotId), Refusal> {
-        let id = self.lasting_snapshot(name)?;
+        let id = lasting_snapshot(self, name)?;
         admit_reader(state, self)?;
-        Ok((self.volume_node()?, id))
-    }
-
-    pub(crate) fn volume_node(&self) -> Result<NodeId, Refusal> {
-        self.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", self.id)))
+        Ok((volume_node(self)?, id))
     }
 
     /// Refuses a clone whose copy has failed. It would otherwise get an empty disk.
@@ -146,4 +143,8 @@ impl Vm {
             self.display_name()
         )))
     }
+}
+
+pub(crate) fn volume_node(vm: &Vm) -> Result<NodeId, Refusal> {
+    vm.power.node.ok_or_else(|| Refusal::fault(format!("vm {} has a disk but no node", vm.id)))
 }

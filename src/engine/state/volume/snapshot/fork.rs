@@ -8,8 +8,8 @@ use crate::network::named_hosts::drop_revoked_secrets;
 use crate::scheduler::vm_placement::{place, spare_memory};
 use crate::transaction::Transaction;
 use crate::{
-    AccessTarget, Allocation, DesiredState, NodeId, Permission, Reply, Snapshot, SnapshotId, SnapshotOrigin,
-    SnapshotPhase, SpecChanges, Vm, VmId, VmSpec, VmTransition,
+    AccessTarget, Allocation, DesiredState, NodeId, Permission, Power, Reply, Snapshot, SnapshotId, SnapshotOrigin,
+    SnapshotPhase, SpecChanges, Vm, VmDraft, VmId, VmSpec, VmTransition,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -58,13 +58,13 @@ pub(crate) fn fork(
     let fork = tx.add_vm(vm);
 
     tx.edit_vm(fork, |tx, vm| {
-        vm.desired = DesiredState::Running;
-        vm.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
+        vm.power.desired = DesiredState::Running;
+        vm.power.resume = Some(Resume { cause: ResumeCause::Fork(source.id), snapshot: id, memory });
         let placed = place(tx.state, vm, None)?;
         let template = Template { node, source: (source.id, id), bytes: vm.spec.memory_bytes };
         let is_shared = tx.state.vms.users_of(template) > 0 || spare_memory(tx.state, node, vm) >= template.bytes;
         let event = vm.start_generation(placed.node, &placed.reason, false, tx.cx.seq);
-        vm.run.template = is_shared.then_some(template.source);
+        vm.power.run.template = is_shared.then_some(template.source);
         vm.track_ssh_keys(&saved_keys);
         if !vm.spec.serving.http.is_empty() {
             tx.state.ingress.forks.insert(vm.id);
@@ -90,18 +90,33 @@ fn forkable_memory(snapshot: &Snapshot) -> Result<Arc<SavedMemory>, Refusal> {
     Err(Refusal::invalid(format!("invalid fork: snapshot '{}' {reason}", snapshot.name)))
 }
 
-fn take_saved_slots(vm: &mut Vm, memory: &SavedMemory) {
-    for plug in &mut vm.plugs {
+fn take_saved_slots(vm: &mut VmDraft, memory: &SavedMemory) {
+    for plug in &mut vm.devices.plugs {
         let saved = memory
             .plugs
             .iter()
             .find(|saved| saved.name() == plug.name() && saved.nic().is_some() == plug.nic().is_some());
         plug.slot = saved.map_or(plug.slot, |saved| saved.slot);
     }
-    vm.plugs.sort_by_key(|plug| plug.slot);
+    vm.devices.plugs.sort_by_key(|plug| plug.slot);
 }
 
 impl Vm {
+    /// True if the copies of this snapshot get that layer.
+    pub(crate) fn shares_layer(&self, id: SnapshotId) -> bool {
+        self.has_local_disk() && self.volume.snapshot(id).is_some_and(|snapshot| snapshot.memory.is_some())
+    }
+
+    /// The size to expect of that layer in a copy of this snapshot; 0 if the copy gets none.
+    pub(super) fn shared_layer_bytes(&self, id: SnapshotId) -> u64 {
+        let shared = self.volume.snapshot(id).filter(|_| self.shares_layer(id));
+        let chain = self.volume.snapshots.iter().filter(|snapshot| snapshot.id <= id);
+        let stored_bytes = chain.map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add);
+        shared.map_or(0, |snapshot| stored_bytes.min(snapshot.disk_bytes))
+    }
+}
+
+impl Power {
     /// Only a fork's first process has one.
     pub fn template(&self) -> Option<Template> {
         let source = self.run.template.filter(|_| self.is_active() && self.run.migration_epoch == 0)?;
@@ -115,33 +130,14 @@ impl Vm {
             Resume { .. } => None,
         }
     }
+}
 
-    /// Records the layer that a fork shares with its siblings. Removing this snapshot gives it a copy of its own.
-    pub(crate) fn add_shared_layer(&mut self, tx: &Transaction<'_>, id: SnapshotId, stored_bytes: u64) {
-        let (number, _) = self.volume.next_snapshot_number("");
-        let snapshot = Snapshot::new(
-            id,
-            number,
-            "forked",
-            self.spec.disk_bytes.unwrap_or_default(),
-            SnapshotOrigin::User,
-            tx.cx.now,
-        );
-        let last_boot = self.last_boot.clone();
-        self.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, last_boot, ..snapshot });
-        self.volume.last_snapshot_id = Some(id);
-    }
-
-    /// True if the copies of this snapshot get that layer.
-    pub(crate) fn shares_layer(&self, id: SnapshotId) -> bool {
-        self.has_local_disk() && self.volume.snapshot(id).is_some_and(|snapshot| snapshot.memory.is_some())
-    }
-
-    /// The size to expect of that layer in a copy of this snapshot; 0 if the copy gets none.
-    pub(super) fn shared_layer_bytes(&self, id: SnapshotId) -> u64 {
-        let shared = self.volume.snapshot(id).filter(|_| self.shares_layer(id));
-        let chain = self.volume.snapshots.iter().filter(|snapshot| snapshot.id <= id);
-        let stored_bytes = chain.map(|snapshot| snapshot.stored_bytes).fold(0, u64::saturating_add);
-        shared.map_or(0, |snapshot| stored_bytes.min(snapshot.disk_bytes))
-    }
+/// Records the layer that a fork shares with its siblings. Removing this snapshot gives it a copy of its own.
+pub(crate) fn add_shared_layer(vm: &mut VmDraft, tx: &Transaction<'_>, id: SnapshotId, stored_bytes: u64) {
+    let (number, _) = vm.volume.next_snapshot_number("");
+    let snapshot =
+        Snapshot::new(id, number, "forked", vm.spec.disk_bytes.unwrap_or_default(), SnapshotOrigin::User, tx.cx.now);
+    let last_boot = vm.boot.last_boot.clone();
+    vm.volume.snapshots.push(Snapshot { phase: SnapshotPhase::Ready, stored_bytes, last_boot, ..snapshot });
+    vm.volume.last_snapshot_id = Some(id);
 }

@@ -22,8 +22,8 @@ pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
         SnapshotPhase::Ready | SnapshotPhase::Damaged => true,
         SnapshotPhase::Removing => job.is_some(),
     };
-    let has_disk = !vm.is_diskless() && vm.actual != ActualState::Deleting;
-    let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
+    let has_disk = !vm.spec.is_diskless() && vm.power.actual != ActualState::Deleting;
+    let is_running = matches!(vm.power.actual, ActualState::Running | ActualState::Paused);
     [
         (snapshots.len() <= CHAIN_MAX, "its chain of snapshots is bounded"),
         (snapshots.is_sorted_by(|older, newer| older.id < newer.id), "its snapshots are ordered by id"),
@@ -42,6 +42,6 @@ pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
                 || vm.operations.has(OperationKind::Restore),
             "only a restore replaces a disk with snapshots",
         ),
-        (!is_running || !vm.is_disk_being_replaced(), "it does not run while a job replaces its disk"),
+        (!is_running || !vm.operations.is_disk_being_replaced(), "it does not run while a job replaces its disk"),
     ]
 }

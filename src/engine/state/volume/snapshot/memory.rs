@@ -7,12 +7,13 @@
 //! The guest's CPUs run only after `Started` is in the log, so no crash can load the memory over newer disks.
 
 use super::verbs::{begin, take};
+use crate::hostdev::usage::hostdev_obstacle;
 use crate::rules::Rules;
 use crate::transaction::Transaction;
 use crate::vm::device::{Plug, VmNic};
 use crate::{
-    ActualState, DesiredState, DiskJob, EventKind, SnapshotId, SnapshotOrigin, VirtualHardware, Vm, VmId, VmSpec,
-    VmTransition,
+    ActualState, DesiredState, DiskJob, EventKind, Power, SnapshotId, SnapshotOrigin, VirtualHardware, Vm, VmDraft,
+    VmId, VmSpec, VmTransition,
 };
 use blixard_text::Refusal;
 use blixard_util::added;
@@ -82,28 +83,32 @@ impl SavedMemory {
         let uuid = vm.spec.uuid.clone();
         let saved = VmSpec { disk_bytes: vm.spec.disk_bytes, ha: vm.spec.ha, uuid, ..VmSpec::clone(&self.spec) };
         let place = |plug: &Plug| (plug.slot, plug.phase, plug.name().to_owned());
-        let has_other_plugs = self.plugs.iter().map(place).ne(vm.plugs.iter().map(place));
+        let has_other_plugs = self.plugs.iter().map(place).ne(vm.devices.plugs.iter().map(place));
         vm.spec.pending_changes(&saved, rules).or_else(|| has_other_plugs.then(|| "other volumes or NICs".to_owned()))
     }
 
     /// Like [`SavedMemory::hardware_difference`], for a guest that keeps its addresses and volumes.
     pub(super) fn difference(&self, vm: &Vm, rules: Rules) -> Option<String> {
         let is_same = self.nics.iter().map(|nic| (nic.ip, nic.mac)).eq(vm.nics().map(|(_, nic)| (nic.ip, nic.mac)))
-            && self.plugs.iter().map(Plug::volume).eq(vm.plugs.iter().map(Plug::volume));
+            && self.plugs.iter().map(Plug::volume).eq(vm.devices.plugs.iter().map(Plug::volume));
         self.hardware_difference(vm, rules).or_else(|| (!is_same).then(|| "other addresses or volumes".to_owned()))
     }
 }
 
 /// The verb `snapshot memory=yes`.
-pub(crate) fn take_with_memory(tx: &Transaction<'_>, vm: &mut Vm, name: Option<&str>) -> Result<VmTransition, Refusal> {
+pub(crate) fn take_with_memory(
+    tx: &Transaction<'_>,
+    vm: &mut VmDraft,
+    name: Option<&str>,
+) -> Result<VmTransition, Refusal> {
     check_no_hostdev(vm)?;
     let change = take(tx, vm, name, SnapshotOrigin::User)?;
     add_memory(vm, tx.rules(), false).map(|()| change)
 }
 
 /// The verb `suspend`, or the beginning of a sleep.
-pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm, is_sleep: bool) -> Result<VmTransition, Refusal> {
-    if vm.has_suspended_memory() {
+pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut VmDraft, is_sleep: bool) -> Result<VmTransition, Refusal> {
+    if vm.power.has_suspended_memory() {
         return vm.stop(0);
     }
     if vm.is_suspending() {
@@ -115,7 +120,7 @@ pub(crate) fn suspend(tx: &Transaction<'_>, vm: &mut Vm, is_sleep: bool) -> Resu
 }
 
 fn check_no_hostdev(vm: &Vm) -> Result<(), Refusal> {
-    let Some(reason) = vm.hostdev_obstacle() else { return Ok(()) };
+    let Some(reason) = hostdev_obstacle(vm) else { return Ok(()) };
     Err(Refusal::busy(format!(
         "the memory of {} cannot be saved (busy): {reason}; stop it, clone it, or take a snapshot without memory",
         vm.display_name()
@@ -123,13 +128,13 @@ fn check_no_hostdev(vm: &Vm) -> Result<(), Refusal> {
 }
 
 /// Extends the snapshot that has just been begun.
-fn add_memory(vm: &mut Vm, rules: Rules, is_sleep: bool) -> Result<(), Refusal> {
+fn add_memory(vm: &mut VmDraft, rules: Rules, is_sleep: bool) -> Result<(), Refusal> {
     let busy =
         |reason: &str| Refusal::busy(format!("the memory of {} cannot be saved (busy): {reason}", vm.display_name()));
-    if (vm.desired, vm.actual) != (DesiredState::Running, ActualState::Running) {
+    if (vm.power.desired, vm.power.actual) != (DesiredState::Running, ActualState::Running) {
         return Err(busy("it is not running; start or resume it first"));
     }
-    if vm.is_resuming() {
+    if vm.power.is_resuming() {
         return Err(busy("it is still resuming; wait until it is ready"));
     }
     if let Some(pending) = vm.effective_spec().pending_changes(&vm.spec, rules) {
@@ -137,15 +142,15 @@ fn add_memory(vm: &mut Vm, rules: Rules, is_sleep: bool) -> Result<(), Refusal> 
     }
     let memory = SavedMemory {
         spec: vm.spec.clone(),
-        hardware: vm.run.hardware.clone().ok_or_else(|| busy("an older release started it; restart it once"))?,
-        plugs: vm.plugs.clone(),
+        hardware: vm.power.run.hardware.clone().ok_or_else(|| busy("an older release started it; restart it once"))?,
+        plugs: vm.devices.plugs.clone(),
         nics: vm.nics().map(|(_, nic)| nic).collect(),
-        cdrom_drives: vm.run.cdrom_drives,
-        has_agent: vm.run.guest_ready,
+        cdrom_drives: vm.power.run.cdrom_drives,
+        has_agent: vm.power.run.guest_ready,
         file: None,
         is_sleep,
         has_older_spec: false,
-        has_qemu_ga: vm.run.has_qemu_ga,
+        has_qemu_ga: vm.power.run.has_qemu_ga,
     };
     if let Some(snapshot) = vm.volume.snapshots.last_mut() {
         snapshot.memory = Some(Arc::new(memory));
@@ -154,6 +159,30 @@ fn add_memory(vm: &mut Vm, rules: Rules, is_sleep: bool) -> Result<(), Refusal> 
 }
 
 impl Vm {
+    pub fn is_saving_memory(&self) -> bool {
+        snapshot_awaiting_memory(self).is_some()
+    }
+
+    pub fn is_suspending(&self) -> bool {
+        snapshot_awaiting_memory(self).is_some_and(|snapshot| snapshot.is_temporary)
+    }
+
+    /// Refuses a change that its saved memory would not fit.
+    pub(crate) fn check_fits_memory(&self, rules: Rules) -> Result<(), Refusal> {
+        let saving = memory_being_saved(self);
+        let difference = match &self.power.resume {
+            Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self, rules),
+            Some(resume) => resume.memory.difference(self, rules),
+            None => saving.and_then(|memory| memory.difference(self, rules)),
+        };
+        difference.map_or(Ok(()), |difference| {
+            let vm = self.display_name();
+            Err(Refusal::busy(format!("{vm} is busy: its memory is saved with {difference}; resume or kill it first")))
+        })
+    }
+}
+
+impl Power {
     /// Its state as the tree shows it.
     pub fn state_name(&self) -> String {
         if self.is_asleep() {
@@ -172,55 +201,19 @@ impl Vm {
     pub fn is_resuming(&self) -> bool {
         self.run.resumed.is_some() || self.is_active() && self.resume.is_some()
     }
+}
 
-    /// True while a guest runs from loaded memory, but the rest of its resume would still refuse a snapshot.
-    pub fn is_finishing_resume(&self) -> bool {
-        let is_of_suspend =
-            |id| self.volume.snapshot(id).is_some_and(|held| held.is_temporary && held.memory.is_some());
-        let is_merging = matches!(self.operations.disk_job(), Some(DiskJob::Remove(id)) if is_of_suspend(id));
-        self.actual == ActualState::Running && (self.is_resuming() || is_merging)
-    }
-
-    fn snapshot_awaiting_memory(&self) -> Option<&crate::Snapshot> {
-        let DiskJob::Take(id) = self.operations.disk_job()? else { return None };
-        self.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some())
-    }
-
-    pub(crate) fn memory_being_saved(&self) -> Option<&SavedMemory> {
-        self.snapshot_awaiting_memory()?.memory.as_deref()
-    }
-
-    pub fn is_saving_memory(&self) -> bool {
-        self.snapshot_awaiting_memory().is_some()
-    }
-
-    pub fn is_suspending(&self) -> bool {
-        self.snapshot_awaiting_memory().is_some_and(|snapshot| snapshot.is_temporary)
-    }
-
-    /// Refuses a change that its saved memory would not fit.
-    pub(crate) fn check_fits_memory(&self, rules: Rules) -> Result<(), Refusal> {
-        let saving = self.memory_being_saved();
-        let difference = match &self.resume {
-            Some(Resume { cause: ResumeCause::Fork(_), memory, .. }) => memory.hardware_difference(self, rules),
-            Some(resume) => resume.memory.difference(self, rules),
-            None => saving.and_then(|memory| memory.difference(self, rules)),
-        };
-        difference.map_or(Ok(()), |difference| {
-            let vm = self.display_name();
-            Err(Refusal::busy(format!("{vm} is busy: its memory is saved with {difference}; resume or kill it first")))
-        })
-    }
-
+impl VmDraft {
     /// Completes a snapshot's memory. A suspend then ends the process, whose guest is still paused.
     pub(crate) fn memory_saved(&mut self, id: SnapshotId, file: &MemoryFile) -> Option<VmTransition> {
-        let snapshot = self.volume.snapshot_mut(id)?;
+        let vm: &mut Vm = self;
+        let snapshot = vm.volume.snapshot_mut(id)?;
         let memory = snapshot.memory.as_mut()?;
         Arc::make_mut(memory).file = Some(file.clone());
-        if !snapshot.is_temporary || self.actual != ActualState::Running {
+        if !snapshot.is_temporary || vm.power.actual != ActualState::Running {
             return None;
         }
-        self.resume = Some(Resume { cause: ResumeCause::Suspend, snapshot: id, memory: memory.clone() });
+        vm.power.resume = Some(Resume { cause: ResumeCause::Suspend, snapshot: id, memory: memory.clone() });
         self.stop(0).ok()
     }
 
@@ -228,26 +221,43 @@ impl Vm {
     pub(crate) fn revert_memory(&mut self, id: SnapshotId, rules: Rules) {
         let memory = self.volume.snapshot(id).and_then(|snapshot| snapshot.memory.clone());
         let fitting = memory.filter(|memory| memory.difference(self, rules).is_none());
-        self.resume = fitting.map(|memory| Resume { cause: ResumeCause::Revert, snapshot: id, memory });
+        self.power.resume = fitting.map(|memory| Resume { cause: ResumeCause::Revert, snapshot: id, memory });
     }
 
     /// The verb `kill`, which also discards saved memory.
     pub(crate) fn kill(&mut self) -> Result<VmTransition, Refusal> {
         let change = self.stop(0)?;
-        let is_only_change = self.resume.take().is_some() && change == VmTransition::Unchanged;
+        let is_only_change = self.power.resume.take().is_some() && change == VmTransition::Unchanged;
         Ok(if is_only_change { VmTransition::Changed(EventKind::Stopped) } else { change })
     }
 
     /// Forgets a resume that is no longer due. After a stop or a failure, only a suspended VM keeps it.
     pub(crate) fn follow_resume(&mut self) {
-        let should_run =
-            matches!(self.desired, DesiredState::Running | DesiredState::Paused) && self.actual != ActualState::Failed;
-        self.resume.take_if(|resume| match resume.cause {
-            ResumeCause::Suspend => self.volume.snapshot(resume.snapshot).is_none(),
+        let vm: &mut Vm = self;
+        let should_run = matches!(vm.power.desired, DesiredState::Running | DesiredState::Paused)
+            && vm.power.actual != ActualState::Failed;
+        vm.power.resume.take_if(|resume| match resume.cause {
+            ResumeCause::Suspend => vm.volume.snapshot(resume.snapshot).is_none(),
             ResumeCause::Revert | ResumeCause::Fork(_) => !should_run,
         });
-        if let Some(resume) = &self.resume {
-            self.run.cdrom_drives = resume.memory.cdrom_drives;
+        if let Some(resume) = &vm.power.resume {
+            vm.power.run.cdrom_drives = resume.memory.cdrom_drives;
         }
     }
+}
+
+/// True while a guest runs from loaded memory, but the rest of its resume would still refuse a snapshot.
+pub fn is_finishing_resume(vm: &Vm) -> bool {
+    let is_of_suspend = |id| vm.volume.snapshot(id).is_some_and(|held| held.is_temporary && held.memory.is_some());
+    let is_merging = matches!(vm.operations.disk_job(), Some(DiskJob::Remove(id)) if is_of_suspend(id));
+    vm.power.actual == ActualState::Running && (vm.power.is_resuming() || is_merging)
+}
+
+fn snapshot_awaiting_memory(vm: &Vm) -> Option<&crate::Snapshot> {
+    let DiskJob::Take(id) = vm.operations.disk_job()? else { return None };
+    vm.volume.snapshot(id).filter(|snapshot| snapshot.memory.is_some())
+}
+
+pub(crate) fn memory_being_saved(vm: &Vm) -> Option<&SavedMemory> {
+    snapshot_awaiting_memory(vm)?.memory.as_deref()
 }

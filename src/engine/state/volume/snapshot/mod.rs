@@ -7,10 +7,10 @@
 //!                 └─failed─▶ gone  └──────failed───────┴─failed in the merge─▶ damaged
 //! ```
 
-mod clone;
-mod fork;
+pub(crate) mod clone;
+pub(crate) mod fork;
 mod invariants;
-mod memory;
+pub(crate) mod memory;
 mod reconcile;
 mod schedule;
 mod verbs;

@@ -8,7 +8,7 @@ use super::{SnapshotOrigin, SnapshotPhase};
 use crate::clocks::WallClock;
 use crate::operation::admit::check_not_read;
 use crate::transaction::Transaction;
-use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmSpec, VmTransition};
+use crate::{ActualState, OperationKind, SnapshotId, State, Vm, VmDraft, VmSpec, VmTransition};
 use blixard_text::{Refusal, duration};
 
 /// The default of `snapshot-keep=`.
@@ -29,18 +29,18 @@ impl Vm {
         if self.operations.has(OperationKind::MoveStorage) {
             return None;
         }
-        self.snapshot_deadline_ms(wall)
+        snapshot_deadline_ms(self, wall)
     }
+}
 
-    fn snapshot_deadline_ms(&self, wall: WallClock) -> Option<u64> {
-        let every_ms = self.spec.snapshot_interval_ms()?;
-        let previous_ms = self.volume.last_scheduled_ms.max(self.created.millis());
-        let is_idle = self.operations.disk_job().is_none()
-            && self.operations.migration().is_none()
-            && !self.operations.has(OperationKind::Devices);
-        (self.actual == ActualState::Running && is_idle)
-            .then(|| wall.cluster_ms(wall.wall_ms(previous_ms).saturating_add(every_ms)))
-    }
+fn snapshot_deadline_ms(vm: &Vm, wall: WallClock) -> Option<u64> {
+    let every_ms = vm.spec.snapshot_interval_ms()?;
+    let previous_ms = vm.volume.last_scheduled_ms.max(vm.created.millis());
+    let is_idle = vm.operations.disk_job().is_none()
+        && vm.operations.migration().is_none()
+        && !vm.operations.has(OperationKind::Devices);
+    (vm.power.actual == ActualState::Running && is_idle)
+        .then(|| wall.cluster_ms(wall.wall_ms(previous_ms).saturating_add(every_ms)))
 }
 
 /// Checks `snapshot-every=` in a spec that has its image's defaults.
@@ -58,13 +58,13 @@ pub(crate) fn check_schedule(spec: &VmSpec) -> Result<(), Refusal> {
 
 /// The timer for `due_ms` has expired. The cluster's time decides, so that one fast clock cannot rotate good snapshots
 /// away. A snapshot that cannot be taken is recorded as a failure and skipped.
-pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> VmTransition {
+pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut VmDraft, due_ms: u64) -> VmTransition {
     let wall = tx.state.clocks.wall();
     // Under older rules, a snapshot that falls due during a move is skipped.
     let next_ms = if tx.rules().postpones_snapshots_during_moves() {
         vm.next_snapshot_ms(wall)
     } else {
-        vm.snapshot_deadline_ms(wall)
+        snapshot_deadline_ms(vm, wall)
     };
     if next_ms != Some(due_ms) || tx.cx.now.millis() < due_ms {
         return VmTransition::Unchanged;
@@ -78,13 +78,15 @@ pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut Vm, due_ms: u64) -> Vm
             *vm = taking;
             change
         }
-        Err(refusal) => vm.record_disk_job_error(&format!("a scheduled snapshot was skipped: {}", refusal.message)),
+        Err(refusal) => {
+            vm.operations.record_disk_job_error(&format!("a scheduled snapshot was skipped: {}", refusal.message))
+        }
     }
 }
 
 /// Once a scheduled snapshot has been taken, queues the removal of those beyond `snapshot-keep=`. One that is being
 /// copied stays until the next rotation.
-pub(crate) fn rotate(state: &State, vm: &mut Vm, taken: SnapshotId) {
+pub(crate) fn rotate(state: &State, vm: &mut VmDraft, taken: SnapshotId) {
     if vm.volume.snapshot(taken).is_none_or(|snapshot| snapshot.origin != SnapshotOrigin::Schedule) {
         return;
     }

@@ -3,16 +3,17 @@
 use super::{CHAIN_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
 use crate::operation::admit::{admit, check_not_read};
 use crate::transaction::Transaction;
+use crate::vm::last_boot::{last_boot_for_snapshot, spec_with_image_of};
 use crate::volume::named::attach::prepare_snapshot;
 use crate::{
-    ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, VmTransition, Work,
+    ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, VmDraft, VmTransition, Work,
 };
 use blixard_text::{Refusal, name};
 
 /// Starts to take a snapshot. The caller checks the quota.
 pub(crate) fn take(
     tx: &Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     name: Option<&str>,
     origin: SnapshotOrigin,
 ) -> Result<VmTransition, Refusal> {
@@ -26,7 +27,7 @@ pub(crate) fn take(
         }
     }
     // Only the backup command of older releases asks for this.
-    if origin == SnapshotOrigin::Backup && (vm.has_volumes() || vm.spec.has_tpm()) {
+    if origin == SnapshotOrigin::Backup && (vm.devices.has_volumes() || vm.spec.has_tpm()) {
         return Err(Refusal::invalid("invalid origin=backup: this client would save no volume and no TPM; upgrade it"));
     }
     let prefix = match origin {
@@ -40,7 +41,7 @@ pub(crate) fn take(
 /// Starts to take the snapshot of a backup or a clone.
 pub(crate) fn take_temporary(
     tx: &Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     prefix: &str,
 ) -> Result<(SnapshotId, VmTransition), Refusal> {
     begin(tx, vm, None, prefix, SnapshotOrigin::Backup, true)
@@ -48,7 +49,7 @@ pub(crate) fn take_temporary(
 
 pub(super) fn begin(
     tx: &Transaction<'_>,
-    vm: &mut Vm,
+    vm: &mut VmDraft,
     name: Option<&str>,
     prefix: &str,
     origin: SnapshotOrigin,
@@ -70,7 +71,7 @@ pub(super) fn begin(
     let (number, default_name) = vm.volume.next_snapshot_number(prefix);
     let name = name.unwrap_or(&default_name);
     let snapshot = Snapshot::new(id, number, name, vm.spec.disk_bytes.unwrap_or_default(), origin, tx.cx.now);
-    let last_boot = vm.last_boot_for_snapshot(tx.state);
+    let last_boot = last_boot_for_snapshot(vm, tx.state);
     vm.volume.snapshots.push(Snapshot { is_temporary, last_boot, ..snapshot });
     vm.operations.last.disk_job_error = None;
     vm.operations.begin(Work::Disk(DiskJob::Take(id)));
@@ -78,18 +79,23 @@ pub(super) fn begin(
 }
 
 /// Starts to revert the disk. The guest runs on until its node has prepared the new contents.
-pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str, with_image: bool) -> Result<VmTransition, Refusal> {
-    let id = vm.lasting_snapshot(name)?;
+pub(crate) fn revert(
+    tx: &Transaction<'_>,
+    vm: &mut VmDraft,
+    name: &str,
+    with_image: bool,
+) -> Result<VmTransition, Refusal> {
+    let id = lasting_snapshot(vm, name)?;
     admit(tx.state, vm, OperationKind::Revert)?;
     tx.state.volumes.attached_to(vm).try_for_each(|volume| volume.check_usable())?;
     let snapshot = vm.snapshot_named(name)?;
-    let spec = if with_image { vm.spec_with_image_of(tx, snapshot)?.into() } else { vm.spec.clone() };
-    check_memory_revert(tx.state, &Vm { spec, ..vm.clone() }, snapshot)?;
+    let spec = if with_image { spec_with_image_of(vm, tx, snapshot)?.into() } else { vm.spec.clone() };
+    check_memory_revert(tx.state, &Vm { spec, ..Vm::clone(vm) }, snapshot)?;
     if let Some(snapshot) = vm.volume.snapshot_mut(id) {
         snapshot.reverts_image = with_image;
     }
-    if vm.is_active() && !tx.rules().kills_when_revert_is_irreversible() {
-        vm.kill_for_revert();
+    if vm.power.is_active() && !tx.rules().kills_when_revert_is_irreversible() {
+        vm.power.kill_for_revert();
     }
     vm.operations.last.disk_job_error = None;
     // Ceph's list of changed extents is not reliable across a rollback.
@@ -100,13 +106,15 @@ pub(crate) fn revert(tx: &Transaction<'_>, vm: &mut Vm, name: &str, with_image: 
 
 /// A VM that runs gets the snapshot's memory too, which needs the same machine.
 fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Refusal> {
-    if vm.has_suspended_memory() {
+    if vm.power.has_suspended_memory() {
         let vm = vm.display_name();
         return Err(Refusal::busy(format!(
             "{vm} is busy: it is suspended; resume it, or kill it to discard its memory"
         )));
     }
-    let Some(memory) = snapshot.memory.as_ref().filter(|_| vm.desired != DesiredState::Stopped) else { return Ok(()) };
+    let Some(memory) = snapshot.memory.as_ref().filter(|_| vm.power.desired != DesiredState::Stopped) else {
+        return Ok(());
+    };
     let detached = || {
         Some(format!(
             "volume '{}', which was detached since",
@@ -123,12 +131,12 @@ fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<()
 }
 
 /// Queues the removal of a snapshot.
-pub(crate) fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<VmTransition, Refusal> {
+pub(crate) fn remove(state: &State, vm: &mut VmDraft, name: &str) -> Result<VmTransition, Refusal> {
     let &Snapshot { id, phase, .. } = vm.snapshot_named(name)?;
     let its_jobs = [DiskJob::Take(id), DiskJob::Remove(id), DiskJob::Revert(id)];
     let job = vm.operations.disk_job().filter(|job| its_jobs.contains(job));
     // After the restore of a cluster backup, no node has the layers.
-    if vm.node.is_none() || vm.volume.is_missing() {
+    if vm.power.node.is_none() || vm.volume.is_missing() {
         vm.volume.snapshots.retain(|snapshot| snapshot.id != id);
         if let Some(job) = job {
             vm.operations.end(job.kind(), Err("its snapshot was removed"));
@@ -150,25 +158,25 @@ pub(crate) fn remove(state: &State, vm: &mut Vm, name: &str) -> Result<VmTransit
 }
 
 impl Vm {
-    /// A snapshot that is ready, and that the end of a backup will not remove.
-    pub(super) fn lasting_snapshot(&self, name: &str) -> Result<SnapshotId, Refusal> {
-        match self.ready_snapshot(name)? {
-            Snapshot { is_temporary: true, .. } => Err(Refusal::busy(format!(
-                "snapshot '{name}' is busy: it belongs to a backup, a clone or a suspend; take another one"
-            ))),
-            snapshot => Ok(snapshot.id),
-        }
-    }
-
     /// Checks that it has a usable disk that is not being deleted.
     pub(crate) fn check_has_disk(&self) -> Result<(), Refusal> {
-        if self.actual == ActualState::Deleting {
+        if self.power.actual == ActualState::Deleting {
             return self.being_deleted().map(drop);
         }
-        if self.is_diskless() {
+        if self.spec.is_diskless() {
             let vm = self.display_name();
             return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; set disk= first")));
         }
         self.check_not_failed_clone()
+    }
+}
+
+/// A snapshot that is ready, and that the end of a backup will not remove.
+pub(super) fn lasting_snapshot(vm: &Vm, name: &str) -> Result<SnapshotId, Refusal> {
+    match vm.ready_snapshot(name)? {
+        Snapshot { is_temporary: true, .. } => Err(Refusal::busy(format!(
+            "snapshot '{name}' is busy: it belongs to a backup, a clone or a suspend; take another one"
+        ))),
+        snapshot => Ok(snapshot.id),
     }
 }

@@ -1,0 +1,65 @@
+//! The part of a VM that says whether it should run, and whether and where it does.
+
+use super::{ActualState, DesiredState, Retries, Run, VmHealth};
+use crate::{NodeId, Resume};
+use blixard_util::mutants::{Mutant, injected};
+use std::sync::Arc;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Power {
+    pub desired: DesiredState,
+    pub actual: ActualState,
+    /// The number of starts so far.
+    pub generation: u64,
+    /// Its current or last node. None if it was never started, is waiting, or was unassigned by a drain.
+    pub node: Option<NodeId>,
+    /// Why it is on its node, or has none. None before its first start.
+    pub placement_reason: Option<Arc<str>>,
+    pub run: Run,
+    /// The memory that its next start loads.
+    pub resume: Option<Resume>,
+    pub retries: Retries,
+    /// The last result of its checks; see [`crate::Vm::health`].
+    pub health: Option<Arc<VmHealth>>,
+    /// The last error message.
+    pub error: Option<Arc<str>>,
+}
+
+impl Power {
+    /// The state of a VM that has never been started.
+    pub(super) fn new(stop_grace_ms: u64) -> Power {
+        Power {
+            desired: DesiredState::Stopped,
+            actual: ActualState::Defined,
+            generation: 0,
+            node: None,
+            placement_reason: None,
+            run: Run { stop_grace_ms, ..Run::default() },
+            resume: None,
+            retries: Retries::default(),
+            health: None,
+            error: None,
+        }
+    }
+
+    /// True if it has, or may have, a process.
+    pub fn is_active(&self) -> bool {
+        matches!(
+            self.actual,
+            ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping
+        )
+    }
+
+    /// Releases its memory and CPUs.
+    pub(crate) fn release_resources(&mut self) {
+        if injected(Mutant::PromiseKept) {
+            return;
+        }
+        (self.run.allocated_bytes, self.run.allocated_cpus) = (0, 0);
+    }
+
+    /// True if the VM can be stopped and started elsewhere now. One that is already stopping is not moved.
+    pub(crate) fn may_move(&self) -> bool {
+        matches!(self.actual, ActualState::Starting | ActualState::Running | ActualState::Paused)
+    }
+}
