@@ -1,7 +1,7 @@
 //! Invariants of VMs, their indexes and their address leases.
 
 use super::affinity::{AffinityGroup, memberships};
-use super::table::{VmCounts, published_ports, wait_key};
+use super::index::{VmCounts, published_ports, wait_key};
 use crate::support::check::{Invariant, check_all};
 use crate::support::index::changed;
 use crate::support::message::ERROR_BYTES_MAX;

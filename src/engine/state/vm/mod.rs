@@ -46,6 +46,7 @@ mod health;
 pub mod health_check;
 mod identity;
 pub(crate) mod image_names;
+mod index;
 pub(super) mod invariants;
 pub(crate) mod last_boot;
 pub(super) mod lifecycle;

@@ -1,6 +1,6 @@
 //! What a restore from a backup does to VMs.
 
-use super::table::VmCounts;
+use super::index::VmCounts;
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Moment;
 use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, VmDraft, Vms};

@@ -1,16 +1,16 @@
-//! The VMs of the cluster and their indexes.
+//! The VMs of the cluster, and the queries that their indexes serve.
 
 use super::WaitKey;
-use super::affinity::{AffinityGroup, group_nodes, memberships};
+use super::affinity::{AffinityGroup, group_nodes};
 use super::device::Mac;
-use crate::support::index::{Counts, Sums, differences, update_index};
+use super::index::VmCounts;
+use crate::support::index::differences;
 use crate::support::sub_state::stored_as;
 use crate::transaction::context::Context;
-use crate::user::usage::{Usage, UsageByOwner};
+use crate::user::usage::Usage;
 use crate::volume::snapshot::Template;
-use crate::{ActualState, Change, EventKind, HealthState, NodeId, ObjectKind, PortForward, Vm, VmDraft, VmId};
+use crate::{ActualState, Change, HealthState, NodeId, PortForward, Vm, VmId};
 use blixard_text::{Refusal, name};
-use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -34,77 +34,6 @@ pub struct Vms {
     /// Host ports, with the VMs that publish them.
     pub(super) published_ports: OrdSet<(u16, VmId)>,
     pub(super) counts: VmCounts,
-}
-
-/// Counters that keep the cost of the status files, quota checks and drains independent of the number of VMs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct VmCounts {
-    by_state: Counts<ActualState>,
-    by_health: Counts<HealthState>,
-    by_node: Counts<NodeId>,
-    by_clone_source: Counts<VmId>,
-    by_owner: UsageByOwner,
-    by_mac: Counts<Mac>,
-    by_host: OrdMap<String, VmId>,
-    by_hostdev: OrdSet<(String, VmId)>,
-    with_temporary_snapshot: OrdSet<VmId>,
-    migrating: OrdSet<VmId>,
-    missing: OrdSet<VmId>,
-    expiring: OrdSet<(u64, VmId)>,
-    by_template: Counts<Template>,
-    /// The space of local snapshots on each node. The scheduler's allocations have the disks themselves.
-    snapshot_bytes: Sums<NodeId>,
-    /// The space of the disks and snapshots on each shared storage.
-    shared_bytes: Sums<Arc<str>>,
-}
-
-impl VmCounts {
-    pub(super) fn of(vms: &Vms) -> VmCounts {
-        let mut counts = VmCounts::default();
-        vms.iter().for_each(|vm| counts.update(None, Some(vm)));
-        counts
-    }
-
-    fn update(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        self.by_state.update(old.map(|vm| vm.power.actual), new.map(|vm| vm.power.actual));
-        self.by_health.update(old.and_then(Vm::health), new.and_then(Vm::health));
-        self.by_node.update(old.and_then(|vm| vm.power.node), new.and_then(|vm| vm.power.node));
-        let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
-        self.by_clone_source.update(old.and_then(source), new.and_then(source));
-        self.by_owner.update(old.map(Vm::charge), new.map(Vm::charge));
-        if !old.into_iter().flat_map(Vm::macs).eq(new.into_iter().flat_map(Vm::macs)) {
-            old.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(Some(mac), None));
-            new.into_iter().flat_map(Vm::macs).for_each(|mac| self.by_mac.update(None, Some(mac)));
-        }
-        for (host, _) in old.into_iter().flat_map(hosts) {
-            self.by_host.remove(&host);
-        }
-        self.by_host.extend(new.into_iter().flat_map(hosts));
-        let hostdevs = |vm: &Vm| Vec::from_iter(vm.hostdevs().map(|name| (name.to_owned(), vm.id)));
-        for key in old.into_iter().flat_map(hostdevs) {
-            self.by_hostdev.remove(&key);
-        }
-        self.by_hostdev.extend(new.into_iter().flat_map(hostdevs));
-        let temporary = |vm: &Vm| {
-            vm.volume
-                .snapshots
-                .iter()
-                .any(|snapshot| snapshot.is_disposable() && snapshot.memory.is_none())
-                .then_some(vm.id)
-        };
-        update_index(&mut self.with_temporary_snapshot, old.and_then(temporary), new.and_then(temporary));
-        let migrating = |vm: &Vm| vm.operations.migration().map(|_| vm.id);
-        update_index(&mut self.migrating, old.and_then(migrating), new.and_then(migrating));
-        let missing = |vm: &Vm| vm.volume.is_missing().then_some(vm.id);
-        update_index(&mut self.missing, old.and_then(missing), new.and_then(missing));
-        let expiring = |vm: &Vm| Some((vm.expires_at_ms?, vm.id));
-        update_index(&mut self.expiring, old.and_then(expiring), new.and_then(expiring));
-        self.by_template.update(old.and_then(|vm| vm.power.template()), new.and_then(|vm| vm.power.template()));
-        let local = |vm: &Vm| Some((vm.power.node.filter(|_| vm.has_local_disk())?, vm.volume.stored_snapshot_bytes()));
-        self.snapshot_bytes.update(old.and_then(local), new.and_then(local));
-        let shared = |vm: &Vm| Some((vm.power.node.and(vm.volume.shared_storage.clone())?, vm.volume_bytes()));
-        self.shared_bytes.update(old.and_then(shared), new.and_then(shared));
-    }
 }
 
 stored_as!(Vms {
@@ -376,74 +305,4 @@ impl Vms {
         self.index(cx, id, old.as_deref(), None);
         old
     }
-
-    fn index(&mut self, cx: &mut Context, id: VmId, old: Option<&Vm>, new: Option<&Vm>) {
-        self.index_name(cx, id, old.and_then(|vm| vm.name.as_ref()), new.and_then(|vm| vm.name.as_ref()));
-        cx.changed_vms.insert(id);
-        self.index_placement(old, new);
-        self.index_groups(old, new);
-        self.index_ports(old, new);
-        self.counts.update(old, new);
-    }
-
-    fn index_name(&mut self, cx: &mut Context, id: VmId, old: Option<&Arc<str>>, new: Option<&Arc<str>>) {
-        if old == new {
-            return;
-        }
-        if let Some(old) = old {
-            self.names.remove(old);
-        }
-        if let Some(new) = new {
-            self.names.insert(new.clone(), id);
-        }
-        cx.touch_members(ObjectKind::Vm);
-    }
-
-    /// Updates the indexes of waiting VMs, VMs by node and outgoing disk copies.
-    fn index_placement(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        let waits = |vm: Option<&Vm>| vm.and_then(wait_key);
-        update_index(&mut self.waiting, waits(old), waits(new));
-        let placed = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.power.node?, vm.id)));
-        update_index(&mut self.placed, placed(old), placed(new));
-        let leaves = |vm: Option<&Vm>| vm.and_then(|vm| Some((vm.operations.disk_move()?.from, vm.id)));
-        update_index(&mut self.disks_leaving, leaves(old), leaves(new));
-    }
-
-    /// Updates the per-node VM counts of the placement groups.
-    fn index_groups(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        for (group, node) in old.into_iter().flat_map(memberships) {
-            let nodes = self.groups.entry(group.clone()).or_default();
-            let remaining = nodes.get(&node).copied().unwrap_or_default().saturating_sub(1);
-            let _ = if remaining == 0 { nodes.remove(&node) } else { nodes.insert(node, remaining) };
-            if nodes.is_empty() {
-                self.groups.remove(&group);
-            }
-        }
-        for (group, node) in new.into_iter().flat_map(memberships) {
-            *self.groups.entry(group).or_default().entry(node).or_default() += 1;
-        }
-    }
-
-    /// Updates the index of published ports for a VM that was created, changed or removed.
-    pub(super) fn index_ports(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        for port in old.into_iter().flat_map(published_ports) {
-            self.published_ports.remove(&port);
-        }
-        self.published_ports.extend(new.into_iter().flat_map(published_ports));
-    }
-}
-
-/// Its key in the index of waiting VMs, if it is waiting.
-pub(super) fn wait_key(vm: &Vm) -> Option<WaitKey> {
-    (vm.power.actual == ActualState::Waiting).then_some((u8::MAX - vm.spec.priority, vm.id))
-}
-
-/// Its entries in the index of `host=`. Like its name, they are free once its deletion has begun.
-fn hosts(vm: &Vm) -> impl Iterator<Item = (String, VmId)> {
-    vm.spec.serving.hosts.iter().filter(|_| vm.power.actual != ActualState::Deleting).map(|host| (host.clone(), vm.id))
-}
-
-/// Its keys in the index of published ports.
-pub(super) fn published_ports(vm: &Vm) -> impl Iterator<Item = (u16, VmId)> {
-    vm.spec.publish.iter().flat_map(PortForward::host_ports).map(|port| (port, vm.id))
 }
