@@ -33,7 +33,7 @@ virtio-spare
 $ launch peer pool=back node=alpha; guest peer 'ping -c 1 web.blixard' | grep -o 'from [0-9.]*'; guest web 'ping -c 1 web.blixard' | grep -o 'from 10.42'
 from 10.71.0.2
 from 10.42
-$ blixard set web peer anti-affinity=db; value vms/web warning; ctl peer kill; value vms/web warning; ctl web 'set anti-affinity='
+$ blixard set web anti-affinity=db; blixard set peer anti-affinity=db; value vms/web warning; ctl peer kill; value vms/web warning; ctl web 'set anti-affinity='
 ...another VM with anti-affinity=db runs on node 'alpha'...'migrate'
 another VM with anti-affinity=db runs on node 'alpha'...
 
