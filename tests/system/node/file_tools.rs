@@ -220,10 +220,10 @@ exec 3> jobs/$job/in
 echo one >&3
 until_true "grep -q one $T/out"
 tail -s 0.02 -f jobs/$job/out > $T/later 2>&1 3>&- &
+until_true "grep -q one $T/later"
 # Without -f it waits for the end, like cat.
 tail -n 1 jobs/$job/out > $T/last 3>&- &
 last=$!
-until_true "grep -q one $T/later"
 echo two >&3
 until_true "grep -q two $T/out && grep -q two $T/later"
 exec 3>&-
