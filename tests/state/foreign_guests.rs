@@ -63,7 +63,7 @@ fn a_uuid_changes_only_smbios_and_only_at_the_next_start() {
     let vm = cluster.running_vm(disk_image());
     let ids = |cluster: &Cluster| {
         let (vm, state) = (cluster.expect_vm(vm), &cluster.state);
-        (vm.uuid(state), vm.instance_id(state), generation_id(&vm, state))
+        (vm.uuid(state), vm.instance_id(state), generation_id(vm, state))
     };
     let before = ids(&cluster);
     set(&mut cluster, vm, SpecChanges { uuid: Some(UUID.into()), ..SpecChanges::default() });
@@ -78,7 +78,7 @@ fn only_the_new_hardware_has_a_generation_id_and_no_two_vms_share_one() {
     let mut cluster = add_images(Cluster::new());
     let [old, first, second] = [Some(2), None, None].map(|hardware| {
         let vm = cluster.create_vm(VmSpec { hardware, ..disk_image() });
-        generation_id(&cluster.expect_vm(vm), &cluster.state)
+        generation_id(cluster.expect_vm(vm), &cluster.state)
     });
     assert!(old.is_none() && first.is_some() && first != second);
 }

@@ -89,7 +89,7 @@ fn a_vm_that_keeps_failing_is_left_alone_until_it_recovers_or_a_user_acts() {
         report(&mut exhausted, 1, Healthy);
         assert!(fail(&mut exhausted));
     }
-    assert!(!fail(&mut exhausted) && is_left_unhealthy(&exhausted.expect_vm(1)));
+    assert!(!fail(&mut exhausted) && is_left_unhealthy(exhausted.expect_vm(1)));
     assert!(exhausted.events.last().unwrap().kind.to_string().starts_with("unhealthy and left alone after 5 restarts"));
     let remedies: [fn(&mut Cluster); 3] = [
         |cluster| {

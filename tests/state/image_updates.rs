@@ -125,7 +125,7 @@ fn a_revert_returns_to_the_replaced_version() {
     boot(&mut cluster, vm);
     take_all(&mut cluster, vm, &["old"]);
     update(&mut cluster, '1');
-    assert_eq!(next_start(&cluster.expect_vm(vm), cluster.state.rules()), None);
+    assert_eq!(next_start(cluster.expect_vm(vm), cluster.state.rules()), None);
     cluster.submit_ok(user("root"), set(vm, changes("image=a")));
     cluster.verb(vm, VmVerb::Revert { name: "old".into(), with_image: true }).unwrap();
     finish(&mut cluster, vm);

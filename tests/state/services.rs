@@ -127,7 +127,7 @@ fn a_failed_service_is_restarting_until_it_is_steady() {
     ] {
         cluster.report(id, report).unwrap();
         let vm = cluster.expect_vm(id);
-        assert_eq!((service_state(&vm), vm.power.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
+        assert_eq!((service_state(vm), vm.power.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
     }
 }
 
@@ -148,7 +148,7 @@ fn a_change_of_image_is_guarded_and_keeps_the_first_image() {
     cluster.verb(vm, VmVerb::Restart).unwrap();
     let vm = cluster.expect_vm(vm);
     assert_eq!(["a", "b", "c"].map(|name| vm.uses_image(name)), [true, true, false]);
-    assert!(wanted_images(&vm).all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
+    assert!(wanted_images(vm).all(|name| name != "b"), "the disk may have it, so a failover must not wait for it");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn a_file_system_is_logged_when_it_changes_and_has_one_event_when_it_fills() {
         assert_eq!(cluster.report(vm, VmReport::FileSystems(vec![one.clone(), one])), Ok(reply));
         assert_eq!(cluster.events.first().map(|event| event.kind.to_string()).as_deref(), event);
     }
-    assert!(!needs_health_restart(&cluster.expect_vm(vm)));
+    assert!(!needs_health_restart(cluster.expect_vm(vm)));
     cluster.report(vm, VmReport::Failed { message: "no space".into(), may_retry: true }).unwrap();
     assert!(matches!(cluster.expect_vm(vm).power.file_systems(), [FileSystem { is_full: true, .. }]));
 }

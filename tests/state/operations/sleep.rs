@@ -37,11 +37,11 @@ fn its_use_is_shown_only_while_it_is_awake_and_changes_no_version() {
     let mut cluster = ready(true);
     let version = cluster.expect_vm(1).version;
     node_report(&mut cluster, 1, VmReport::KeptAwake { by: "a client".into() }).unwrap();
-    assert_eq!((kept_awake_by(&cluster.expect_vm(1)), cluster.expect_vm(1).version), (Some("a client"), version));
+    assert_eq!((kept_awake_by(cluster.expect_vm(1)), cluster.expect_vm(1).version), (Some("a client"), version));
     idle(&mut cluster);
-    assert_eq!(kept_awake_by(&cluster.expect_vm(1)), None);
+    assert_eq!(kept_awake_by(cluster.expect_vm(1)), None);
     wake(&mut cluster);
-    assert_eq!(kept_awake_by(&cluster.expect_vm(1)), None);
+    assert_eq!(kept_awake_by(cluster.expect_vm(1)), None);
 }
 
 proptest! {
