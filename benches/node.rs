@@ -145,7 +145,7 @@ struct Remote {
 impl Remote {
     fn start(dial: &str) -> Remote {
         let mount = tempfile::tempdir().unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
+        let mut child = Command::new(peers::program())
             .args(["mount", dial, mount.path().to_str().unwrap()])
             .stdout(Stdio::piped())
             .spawn()
