@@ -203,6 +203,8 @@ pub(super) fn with_estimate(
             Ok(Err(NoSize::Refused(refusal))) if refusal.code == Code::Unsupported => 0,
             // With any made-up size, the caller would stop before the error, and take that part for the whole.
             Ok(Err(NoSize::CutShort(refusal))) if must_be_exact => return Err(refusal),
+            // So it would if the node were back by the time of its read.
+            Ok(Err(NoSize::Refused(refusal))) if must_be_exact && is_transient(&refusal) => return Err(refusal),
             Err(_elapsed) if must_be_exact => return Err(Refusal::timed_out("timed out: the file has no size yet")),
             // `ls -l` must not fail.
             _ => UNKNOWN_BYTES,
@@ -222,6 +224,10 @@ enum NoSize {
     Refused(Refusal),
     /// A reader gets this error after some data.
     CutShort(Refusal),
+}
+
+fn is_transient(refusal: &Refusal) -> bool {
+    matches!(refusal.code, Code::HostDown | Code::TimedOut | Code::Again)
 }
 
 async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, sizing: Sizing) -> Result<u64, NoSize> {

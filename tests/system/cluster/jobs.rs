@@ -106,6 +106,11 @@ fn job_is_created_run_and_read_on_three_different_nodes() {
     for node in [alpha, gamma] {
         let error = std::fs::read(node.path(&format!("jobs/{id}/out"))).unwrap_err();
         assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
+        // An archiver would read only a made-up size, if the node returned before its read.
+        let mut python = std::process::Command::new("python3");
+        python.args(["-c", "import os, sys; os.stat(sys.argv[1])"]).arg(node.path(&format!("jobs/{id}/out")));
+        let stderr = String::from_utf8(python.output().unwrap().stderr).unwrap();
+        assert!(stderr.contains("Host is down"), "{stderr}");
         assert_eq!(
             node.value(&format!("jobs/{id}/result"), "exit").as_deref(),
             Some("ended"),
