@@ -19,6 +19,7 @@ pub mod host;
 pub mod kv;
 pub mod log_filter;
 pub mod name;
+pub mod older_messages;
 pub mod percent;
 pub mod refusal;
 pub mod size;

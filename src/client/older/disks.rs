@@ -4,6 +4,7 @@ use super::request::Request;
 use super::{fail_on, failed};
 use crate::view::{self, VolumeState};
 use crate::{Cluster, Error, Vm};
+use blixard_text::older_messages;
 
 pub(super) async fn created(vm: &Vm, requests: &[Request]) -> Result<Vec<String>, Error> {
     let mut created = Vec::new();
@@ -26,11 +27,11 @@ pub(super) async fn volumes_of_snapshot(vm: &Vm, request: &Request) -> Vec<Strin
     vm.cluster.read_fields::<view::SnapshotVolumes>(&path).await.unwrap_or_default().volumes
 }
 
-/// `activity` is the first word of the job's error.
-pub(super) async fn wait_for_job(vm: &Vm, activity: &str) -> Result<view::Vm, Error> {
+/// `is_own_error` tells the job's error from that of an earlier job of another kind.
+pub(super) async fn wait_for_job(vm: &Vm, is_own_error: fn(&str) -> bool) -> Result<view::Vm, Error> {
     let view = vm.until(has_idle_disks).await?;
     match &view.disk_job_error {
-        Some(error) if error.starts_with(activity) => Err(failed(error)),
+        Some(error) if is_own_error(error) => Err(failed(error)),
         _ => Ok(view),
     }
 }
@@ -60,7 +61,7 @@ async fn wait_for_merge(cluster: &Cluster, name: &str) -> Result<(), Error> {
         volume = cluster.find(&directory).await?.unwrap_or_default();
     }
     match volume.error {
-        Some(error) if error.starts_with("merging") => {
+        Some(error) if older_messages::is_merge_failure(&error) => {
             Err(failed(format!("the snapshot is removed, but volume '{name}' keeps its layer: {error}")))
         }
         _ => Ok(()),
@@ -113,7 +114,7 @@ fn stalled_move(vm: &view::Vm) -> Option<&str> {
 
 /// Why the work on one of the VM's volumes makes no progress.
 fn stalled_volume(vm: &view::Vm) -> Option<&str> {
-    vm.devices.as_deref().filter(|progress| progress.ends_with("; retrying"))
+    vm.devices.as_deref().filter(|progress| older_messages::is_stalled_volume(progress))
 }
 
 /// Its volumes merge their layers after its first disk has.

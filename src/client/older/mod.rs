@@ -1,7 +1,5 @@
 //! Calls on a node that has no `call` file. The verb goes to `ctl`, and its outcome is inferred from the object's
 //! status, so concurrent callers can get each other's errors.
-//!
-//! Only this module may decide by the wording of a message: released nodes no longer change theirs.
 
 mod disks;
 mod fork;
@@ -11,6 +9,7 @@ mod vm;
 
 use crate::{Cluster, Code, Error, view};
 use blixard_api::call::{Line, Outcome};
+use blixard_text::older_messages;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use request::Request;
@@ -106,7 +105,7 @@ async fn wait_for_other(
 
 /// The warning about its clock, for a node that does not list that among its problems.
 pub fn clock_warning(node: &view::Node) -> Option<&String> {
-    node.local.as_ref()?.warnings.iter().find(|warning| warning.contains("host's clock"))
+    node.local.as_ref()?.warnings.iter().find(|warning| older_messages::is_clock_warning(warning))
 }
 
 fn failed(message: impl Into<String>) -> Error {

@@ -5,6 +5,7 @@ use super::request::Request;
 use crate::view::{self, CloudInit, VmState};
 use crate::{Error, Vm};
 use blixard_api::call::WARNED_ATTRIBUTES;
+use blixard_text::older_messages;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -35,7 +36,7 @@ pub(super) async fn wait(
     }
     match view.ssh_keys.as_deref() {
         Some("pending") if has_keys => warnings.push(format!("{label} gets the keys when its guest is ready")),
-        Some(outcome) if has_keys && outcome.starts_with("failed") => {
+        Some(outcome) if has_keys && older_messages::is_ssh_keys_failure(outcome) => {
             return Err(failed(format!("VM {label}: ssh-key= {outcome}; it is retried")));
         }
         _ => {}

@@ -4,6 +4,7 @@ use super::request::Request;
 use super::{disks, fail_on, failed, settings};
 use crate::view::{self, DesiredState, VmState};
 use crate::{Code, Error, Vm};
+use blixard_text::older_messages;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -98,13 +99,13 @@ pub(super) async fn wait(
             "suspend" => drop(reach(vm, &[VmState::Suspended]).await?),
             "stop" | "kill" => {
                 let view = reach(vm, &[VmState::Stopped, VmState::Defined, VmState::Suspended]).await?;
-                if let Some(error) = view.error.as_ref().filter(|error| error.starts_with("killed ")) {
+                if let Some(error) = view.error.as_ref().filter(|error| older_messages::is_kill(error)) {
                     warnings.push(format!("VM {} was {error}", view.label()));
                 }
             }
             "delete" => vm.until_gone().await?,
             "set" => settings::wait(vm, &before.view, request, warnings).await?,
-            "snapshot" => drop(disks::wait_for_job(vm, "taking").await?),
+            "snapshot" => drop(disks::wait_for_job(vm, older_messages::is_snapshot_failure).await?),
             "revert" => wait_for_revert(vm, &before.view).await?,
             "remove-snapshot" => disks::wait_for_removal(vm, request, &before.merged_volumes).await?,
             "clone" => disks::wait_for_clone(vm, request).await?,
@@ -120,7 +121,7 @@ pub(super) async fn wait(
 }
 
 async fn wait_for_revert(vm: &Vm, before: &view::Vm) -> Result<(), Error> {
-    let goal = match disks::wait_for_job(vm, "reverting").await?.desired {
+    let goal = match disks::wait_for_job(vm, older_messages::is_revert_failure).await?.desired {
         _ if before.state == VmState::Failed => return Ok(()),
         DesiredState::Running => VmState::Running,
         DesiredState::Paused => VmState::Paused,

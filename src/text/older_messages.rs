@@ -1,0 +1,157 @@
+//! Recognises the messages of released nodes, which stated some facts only in their wording.
+//!
+//! No other module may decide by the wording of Blixard's own messages. Released nodes no longer change theirs, so
+//! these tests stay true. A new decision needs a field or a type instead.
+
+use crate::Code;
+
+// The prefixes of a VM's conditions. A prefix survives the truncation of its message. This release writes them too,
+// because older nodes read them and older rules store nothing else, so never reword one.
+pub const RECORD_UNREADABLE: &str = "its record cannot be read: ";
+pub const ADOPTION_FAILED: &str = "its process cannot be adopted: ";
+pub const PAUSE_FAILED: &str = "it cannot be paused yet: ";
+pub const RESUME_FAILED: &str = "it cannot be resumed yet: ";
+pub const GROW_FAILED: &str = "its disk cannot be grown: ";
+pub const KILL_FAILED: &str = "one of its processes cannot be killed: ";
+pub const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
+pub const AWAITING_IMAGE: &str = "waiting for image '";
+pub const AWAITING_LOCK: &str = "waiting for the disk's lock";
+pub const AWAITING_VM: &str = "waiting for vm '";
+pub const WRITE_FAILED: &str = "its disk cannot be written: ";
+/// Follows [`WRITE_FAILED`].
+pub const FILE_SYSTEM_FULL: &str = "the host's file system is full";
+
+const CONDITION_PREFIXES: [&str; 11] = [
+    RECORD_UNREADABLE,
+    ADOPTION_FAILED,
+    PAUSE_FAILED,
+    RESUME_FAILED,
+    GROW_FAILED,
+    KILL_FAILED,
+    ACTOR_GIVEN_UP,
+    AWAITING_IMAGE,
+    AWAITING_LOCK,
+    AWAITING_VM,
+    WRITE_FAILED,
+];
+
+/// The first releases marked a condition by the end of its message.
+const CONDITION_SUFFIXES: [&str; 5] = [
+    "; it is asked again, or kill the vm",
+    "; it is tried again",
+    " before it is gone",
+    ", or start the node anew",
+    "; the VM starts when the image has arrived",
+];
+
+/// True if a VM's `error` is a transient problem, which its node clears.
+pub fn is_condition(error: &str) -> bool {
+    CONDITION_PREFIXES.iter().any(|prefix| error.starts_with(prefix))
+        || CONDITION_SUFFIXES.iter().any(|suffix| error.ends_with(suffix))
+}
+
+/// True if a VM's `error` says that its disk cannot be grown.
+pub fn is_growth_failure(error: &str) -> bool {
+    error.starts_with(GROW_FAILED)
+}
+
+/// True if a VM's `error` says that the host has refused a write, for any reason.
+pub fn is_write_failure(error: &str) -> bool {
+    error.starts_with(WRITE_FAILED)
+}
+
+/// True if a VM's `error` says that the host has refused a write for lack of space.
+pub fn is_full_file_system(error: &str) -> bool {
+    error.strip_prefix(WRITE_FAILED).is_some_and(|cause| cause.starts_with(FILE_SYSTEM_FULL))
+}
+
+/// True if a stopped VM's `error` says that its node had to kill it.
+pub fn is_kill(error: &str) -> bool {
+    error.starts_with("killed ")
+}
+
+/// True if a VM's `disk-job-error` is that of a new snapshot.
+pub fn is_snapshot_failure(error: &str) -> bool {
+    error.starts_with("taking")
+}
+
+/// True if a VM's `disk-job-error` is that of a revert.
+pub fn is_revert_failure(error: &str) -> bool {
+    error.starts_with("reverting")
+}
+
+/// True if a volume's `error` is that of the merge of a layer.
+pub fn is_merge_failure(error: &str) -> bool {
+    error.starts_with("merging")
+}
+
+/// True if a VM's `devices` says that the work on a volume makes no progress.
+pub fn is_stalled_volume(progress: &str) -> bool {
+    progress.ends_with("; retrying")
+}
+
+/// True if a VM's `ssh-keys` says that the guest did not get its keys.
+pub fn is_ssh_keys_failure(outcome: &str) -> bool {
+    outcome.starts_with("failed")
+}
+
+/// True if a node's warning is about its clock.
+pub fn is_clock_warning(warning: &str) -> bool {
+    warning.contains("host's clock")
+}
+
+/// True if the problem of a node's part `disk` is that of the shared storage, and not of the data directory.
+pub fn is_shared_storage_problem(reason: &str) -> bool {
+    reason.starts_with("the shared storage")
+}
+
+/// True if this message of `err` may be that of a request that failed with `errno`. Any message fits an errno that is
+/// unknown or has no keyword.
+pub fn fits_errno(message: &str, errno: i32) -> bool {
+    Code::from_errno(errno).is_none_or(|code| message.contains(code.keyword()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_of_earlier_releases_are_recognised() {
+        let stored = [
+            "its record can't be read: EIO; it is tried again",
+            "its machine does not let itself be taken back: timeout; it is asked again, or kill the vm",
+            "it can't be paused yet: timeout; it is asked again, or kill the vm",
+            "its disk cannot be grown: timeout; it is tried again",
+            "process 7 of vm 1 can't be ended: EIO; it is tried again, and the vm can't be started before it is gone",
+            "its task failed again and again and was given up: it panicked; to have it tried again, kill the vm (or \
+             start it, if it does not run), or start the node anew",
+            "waiting for image 'a', which this node is fetching; the VM starts when the image has arrived",
+            "it cannot be paused yet: timeout; retrying; to give up, kill the vm",
+        ];
+        for error in stored {
+            assert!(is_condition(error), "{error}");
+        }
+    }
+
+    #[test]
+    fn failures_are_not_conditions() {
+        let stored = [
+            "",
+            "killed by its fence: this node could not renew its lease in time",
+            "its image 'a' has failed: the file is empty",
+            "QEMU could not start the VM: its disk cannot be grown: EIO",
+        ];
+        for error in stored {
+            assert!(!is_condition(error), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_message_fits_the_errno_whose_keyword_it_has() {
+        let message = "vm 7 was not found";
+        assert!(fits_errno(message, Code::NotFound.errno()));
+        assert!(!fits_errno(message, Code::Busy.errno()));
+        assert!(fits_errno(message, Code::Again.errno()), "it has no keyword");
+        assert!(fits_errno(message, i32::MAX), "it is unknown");
+    }
+}
