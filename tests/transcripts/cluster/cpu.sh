@@ -32,6 +32,11 @@ $ cpu 'cat file; touch waiting; until grep two file; do sleep 0.2; done' dev -n 
 $ guest dev "test ! -e '$app/file'"; sed -i s/one/two/ "$app/file"; wait $!; xargs <$SCRATCH/seen; has_no_share dev
 one two
 
+# Two commands use the directory at once.
+$ cpu 'touch first; until grep -s terminal second; do sleep 0.2; done' dev -n >$SCRATCH/seen & eventually test -e "$app/first"
+$ cpu 'echo other terminal >second' dev -n; wait $!; cat $SCRATCH/seen
+other terminal
+
 # busybox's cat keeps the session's pipe locked while it waits for the file.
 $ seq 500000 >"$app/long"; cpu 'echo first; cat long' dev -n | tail -n +2 | cmp - "$app/long"
 
@@ -50,8 +55,13 @@ ready dev:/site
 [exit 1 0]
 $ share; { kill -KILL $!; wait $! || true; } 2>/dev/null; ended dev
 $ share; ctl dev pause; echo three >"$app/file"; ctl dev resume; eventually guest dev 'grep three /site/file'
-$ ctl dev 'snapshot name=warm memory=yes'; blixard fork dev/warm name=copy >/dev/null; ended copy; blixard delete -f copy; guest dev 'cat /site/file'
+$ ctl dev 'snapshot name=warm memory=yes'; blixard fork dev/warm name=copy >/dev/null; ended copy
+
+# Two guests use the directory at once.
+$ cpu 'echo other guest >note' copy -n; eventually guest dev 'grep guest /site/note'; blixard delete -f copy; guest dev 'cat /site/file'
 three
+
+# A share also ends with its daemon, a suspend or a migration.
 $ lab kill beta; lab start beta; ended dev; fails wait $!
 $ share; ctl dev suspend; fails wait $!; ctl dev resume; ended dev
 $ share; ctl dev migrate; fails wait $!; ended dev; tail -1 $SCRATCH/share
