@@ -1,5 +1,5 @@
 // Drives the dashboard of the empty node in $BLIXARD, whose tree is mounted at $MOUNT.
-// tests/system/node/dashboard.rs starts the node and runs this. With --appearance, it also inspects every page.
+// tests/system/node/dashboard.rs starts the node and runs this. With --all, it also takes the long steps.
 
 import { runSteps } from "./run.js";
 import * as appearance from "./steps/appearance.js";
@@ -11,24 +11,8 @@ import * as operator from "./steps/operator.js";
 import * as sessions from "./steps/sessions.js";
 import * as vms from "./steps/vms.js";
 
-// CI leaves this long step out.
-const inspections = process.argv.includes("--appearance") ? [appearance.everyPageIsAccessibleAndFits] : [];
-
-await runSteps([
-  sessions.logInOnce,
-  vms.createAndStartVm,
-  vms.editSendsOnlyChanges,
-  lists.seeChangesFromTheShell,
-  lists.resumeAfterLostConnection,
-  lists.deleteSeveralVms,
-  lists.filtersLiveInTheUrl,
-  cluster.jobOutputStaysText,
-  cluster.createUserWithQuota,
-  cluster.disableUser,
-  cluster.uploadImage,
-  cluster.createInOwnPoolAndAudit,
-  cluster.clearVlan,
-  cluster.nameHostdev,
+// CI leaves these out. Most of them boot further guests, or need those guests.
+const longSteps = [
   vms.createFromCatalogue,
   vms.attachVolumeAndUseTheScreen,
   vms.drivesTakeOnlyIsos,
@@ -45,10 +29,28 @@ await runSteps([
   cluster.cancelOperation,
   calls.backupOutlastsItsPage,
   cluster.forgetNamesItsLosses,
-  ...inspections,
+  appearance.everyPageIsAccessibleAndFits,
   calls.waitingCallsLeaveThePageUsable,
   calls.stopSleepingVm,
   calls.verbsFallBackToCtl,
+];
+
+await runSteps([
+  sessions.logInOnce,
+  vms.createAndStartVm,
+  vms.editSendsOnlyChanges,
+  lists.seeChangesFromTheShell,
+  lists.resumeAfterLostConnection,
+  lists.deleteSeveralVms,
+  lists.filtersLiveInTheUrl,
+  cluster.jobOutputStaysText,
+  cluster.createUserWithQuota,
+  cluster.disableUser,
+  cluster.uploadImage,
+  cluster.createInOwnPoolAndAudit,
+  cluster.clearVlan,
+  cluster.nameHostdev,
+  ...(process.argv.includes("--all") ? longSteps : []),
   vms.typeAtTheConsole,
   sessions.offersFollowRights,
 ]);

@@ -27,9 +27,13 @@ mod guest {
         super::run_in_browser("browser.js");
     }
 
-    #[test]
-    fn every_page_is_accessible_and_fits() {
-        super::run_in_browser("browser.js --appearance");
+    mod soak {
+        mod slowest {
+            #[test]
+            fn every_page_works_is_accessible_and_fits() {
+                crate::node::dashboard::run_in_browser("browser.js --all");
+            }
+        }
     }
 }
 

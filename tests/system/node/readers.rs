@@ -93,13 +93,30 @@ ln -s /usr/bin/blixard /mount.blixard; /mount.blixard 'unix!/socket' /export
 cd /export && echo wait jobs/1/out | /readers; stty -echo
 "#;
 
+    /// Besides the files of a job: a rendered text, a stream, an archive, a blocking read, a log and a disk.
+    const SAMPLE: &[&str] = &["status", "events", "backup", "vms/1/ready", "vms/1/log", "vms/2/disk"];
+
     #[test]
-    fn every_file_reads_the_same_with_read_splice_and_sendfile() {
+    fn each_kind_of_file_reads_the_same_with_read_splice_and_sendfile() {
+        compare_methods(|path| path.starts_with("jobs/1/") || SAMPLE.contains(&path));
+    }
+
+    mod soak {
+        mod slowest {
+            #[test]
+            fn every_file_reads_the_same_with_read_splice_and_sendfile() {
+                super::super::compare_methods(|_| true);
+            }
+        }
+    }
+
+    /// Reads the chosen files with each method, through each kind of mount.
+    fn compare_methods(is_chosen: fn(&str) -> bool) {
         let sockets = tempfile::tempdir().unwrap();
         let (node, port) = listening_node("qemu", &sockets.path().join("sock"));
         output_of(&node, &format!("export BLIXARD='tcp!127.0.0.1!{port}'{POPULATE}"));
         let (mut list, mut files) = (String::new(), 0);
-        for path in text_of(&node, "find . -type f -printf '%P\\n'").lines() {
+        for path in text_of(&node, "find . -type f -printf '%P\\n'").lines().filter(|path| is_chosen(path)) {
             list += &format!("{} {path}\n", if ends_with_any(path, ENDLESS) { "nowait" } else { "wait" });
             files += 1;
         }
