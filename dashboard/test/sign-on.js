@@ -1,4 +1,5 @@
 // Single sign-on in Chromium, behind a TLS proxy. tests/system/node/sign_on.rs starts the node in $NODE_DIR.
+// With --all, the provider also gives wrong answers, changes its key and stops.
 
 import assert from "node:assert/strict";
 import { execFile, execFileSync } from "node:child_process";
@@ -150,10 +151,14 @@ async function logInWithoutTheProvider() {
 try {
   blixard("write", "ctl", "set domain=apps.example");
   provider.accounts[1] = { preferred_username: "Ann", groups: ["developers"] };
-  await refuseWrongAnswers();
-  await useLoginsUntilTheGroupIsLost();
-  await bindANamesakeAfterAKeyRotation();
-  await logInWithoutTheProvider();
+  if (process.argv.includes("--all")) {
+    await refuseWrongAnswers();
+    await useLoginsUntilTheGroupIsLost();
+    await bindANamesakeAfterAKeyRotation();
+    await logInWithoutTheProvider();
+  } else {
+    await useLoginsUntilTheGroupIsLost();
+  }
 } catch (error) {
   for (const page of browser.contexts().flatMap((context) => context.pages())) {
     console.error(page.url(), await page.innerText("body"));

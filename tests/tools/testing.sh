@@ -8,25 +8,6 @@ export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
 if [ "$(id -u)" = 0 ]; then export BLIXARD_NO_SKIP=1; fi
 SIMULATOR=$TARGET/debug/examples/sim
 TEST_BINARIES=$TARGET/test-binaries.json
-# ./test all leaves these to ./soak slowest, to shorten CI.
-SLOWEST_TESTS='(test(/^cluster::guest::(cloud_image|cpus)::/) | test(/^node::systemd::/)
-    | test(a_busy_guest_migrates_ten_times) | test(forks_share_a_past) | test(the_commands_of_the_how_tos_work)
-    | test(the_ceph_driver_passes_the_same_checks) | test(/^cluster::snapshot_catch_up::/)
-    | test(a_boot_gets_the_nodes_agent) | test(a_guest_on_ceph_fails_over) | test(a_vm_keeps_its_names_and_its_key)
-    | test(container_images_run_as_jobs_and_vms) | test(three_disks_keep_their_bytes)
-    | test(a_plan_saves_prunes_copies) | test(a_service_is_stopped_changed) | test(a_shared_directory_serves_two)
-    | test(a_call_gives_its_outcome_on_every_frontend) | test(the_data_of_a_service_outlasts_its_image)
-    | test(bad_input_over_a_remote_mount) | test(the_guest_survives_a_few_faults) | test(a_guest_routes_between_pools)
-    | test(the_display_and_the_cdrom_work) | test(a_guest_is_paused_while_its_storage_move)
-    | test(two_thousand_vms_start_stop) | test(a_thousand_connections_with_a_hundred_fids)
-    | test(a_guest_that_migrates_throughout_its_boot) | test(volumes_keep_their_history_in_a_restored)
-    | test(output_is_truncated_and_network_is_available) | test(every_page_is_accessible_and_fits)
-    | test(an_idle_vm_sleeps_until_it_is_called) | test(a_private_name_follows_its_vm)
-    | test(a_provider_logs_in_browsers) | test(a_job_reaches_only_its_names) | test(a_process_outlasts_a_suspend)
-    | test(an_unbootable_disk_fails_with_advice) | test(a_restore_finds_the_newest_data)
-    | test(a_witness_votes_and_holds_backups) | test(certificates_for_names_are_ordered)
-    | test(a_guest_forks_itself) | test(a_restored_vm_starts_where_its_files_are)
-    | test(user_data_is_refused_exactly_if_cloud_init) | test(the_gateway_differs_from_caddy))'
 
 print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 
@@ -82,10 +63,6 @@ make_tiny() { guest-image/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-gue
 
 make_fixtures() {
     tests/fixtures/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
-    make_clients
-}
-
-make_clients() {
     tests/fixtures/make-cloud-init "$TARGET"
     tests/fixtures/make-peer "$BLIXARD_IMAGES"
     tests/fixtures/make-python "$TARGET"
@@ -127,9 +104,9 @@ build_test_binaries() {
     cargo nextest list --locked --workspace --list-type binaries-only --message-format json > "$TEST_BINARIES"
 }
 
-# build_for_tests [FUNCTION]: everything that needs the network or the compiler. FUNCTION replaces make_fixtures.
+# Everything that needs the network or the compiler.
 build_for_tests() {
-    in_background phase fixtures "${1:-make_fixtures}"
+    in_background phase fixtures make_fixtures
     phase "building" build_test_binaries
     await_background
     make_tiny

@@ -452,7 +452,7 @@ async fn check_changes(kind: Kind) {
     }
 }
 
-mod slow {
+mod soak {
     use super::*;
 
     /// One test, because Ceph takes longer to start than a check takes to run.

@@ -5,43 +5,53 @@ use blixard::engine::state::{ActualState, Command, Conditions, State, VmId, VmVe
 use std::sync::Arc;
 use std::time::Instant;
 
-const VMS: u64 = 2_000;
 /// Concurrent writers, each with its own VM.
 const WRITERS: u64 = 16;
 /// How often each writer starts and kills its VM.
 const ROUNDS: u64 = 30;
 
-async fn send_to_all(fixture: &Fixture, verb: VmVerb, done: impl Fn(&State) -> bool) {
+async fn send_to_all(fixture: &Fixture, vms: u64, verb: VmVerb, done: impl Fn(&State) -> bool) {
     let commands =
-        (1..=VMS).map(|vm| Command::Vm { vm: VmId(vm), verb: verb.clone(), conditions: Conditions::default() });
+        (1..=vms).map(|vm| Command::Vm { vm: VmId(vm), verb: verb.clone(), conditions: Conditions::default() });
     fixture.engine.submit(root(), commands.collect()).await.unwrap();
     let mut changes = fixture.engine.changes();
     changes.wait_for(|_| done(&fixture.engine.state())).await.unwrap();
 }
 
-/// Uses real time: so many VMs take longer than a paused clock would wait for the engine.
 #[tokio::test]
-async fn two_thousand_vms_start_stop_and_delete_concurrently() {
+async fn a_hundred_vms_start_stop_and_delete_concurrently() {
+    start_stop_and_delete(100).await;
+}
+
+mod soak {
+    #[tokio::test]
+    async fn two_thousand_vms_start_stop_and_delete_concurrently() {
+        super::start_stop_and_delete(2_000).await;
+    }
+}
+
+/// Needs real time: so many VMs take longer than a paused clock would wait for the engine.
+async fn start_stop_and_delete(vms: u64) {
     let fixture = Fixture::new().await;
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let tasks_before = tasks();
     let started = Instant::now();
-    let new = (0..VMS).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
+    let new = (0..vms).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
     fixture.engine.submit(root(), new).await.unwrap();
-    send_to_all(&fixture, VmVerb::Start, |state| {
+    send_to_all(&fixture, vms, VmVerb::Start, |state| {
         state.vms.iter().all(|vm| vm.power.actual == ActualState::Running && vm.power.run.guest_ready)
     })
     .await;
     println!("running after {:?}", started.elapsed());
     let lines: Vec<_> = fixture.status();
-    assert!(lines.contains(&("machines".to_owned(), VMS.to_string())), "{lines:?}");
-    assert!(lines.contains(&("task".to_owned(), format!("vm/* {VMS}"))), "{lines:?}");
-    send_to_all(&fixture, VmVerb::Stop { grace_ms: None }, |state| {
+    assert!(lines.contains(&("machines".to_owned(), vms.to_string())), "{lines:?}");
+    assert!(lines.contains(&("task".to_owned(), format!("vm/* {vms}"))), "{lines:?}");
+    send_to_all(&fixture, vms, VmVerb::Stop { grace_ms: None }, |state| {
         state.vms.iter().all(|vm| vm.power.actual == ActualState::Stopped)
     })
     .await;
     println!("stopped after {:?}", started.elapsed());
-    send_to_all(&fixture, VmVerb::Delete, |state| state.vms.iter().next().is_none()).await;
+    send_to_all(&fixture, vms, VmVerb::Delete, |state| state.vms.iter().next().is_none()).await;
     println!("deleted after {:?}", started.elapsed());
     // Wait for the last actors to notice the deletions and exit.
     while tasks() > tasks_before {

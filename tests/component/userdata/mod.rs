@@ -4,7 +4,7 @@ use base64::Engine;
 use std::path::Path;
 use std::process::Command;
 
-mod slow {
+mod soak {
     use super::*;
 
     #[test]

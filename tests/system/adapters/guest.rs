@@ -74,37 +74,6 @@ async fn cancel_sends_sigterm_then_kills_the_vm() {
     fixture.remove_and_assert_clean(&spec).await;
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn output_is_truncated_and_network_is_available_on_request() {
-        let Some(fixture) = Fixture::with_vms() else { return };
-        let mut spec = fixture.spec("yes | head -c 20000000; echo end >&2");
-        spec.output_bytes_max = 100_000;
-        let (exit, out, err) = fixture.run(&spec).await;
-        assert_eq!(
-            (&exit.outcome, exit.out_truncated, text(&err)),
-            (&AttemptOutcome::Code(0), true, "end\n".to_owned()),
-            "{exit:?}"
-        );
-        assert!(!out.is_empty() && out.len() <= 200_000, "{}", out.len());
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let mut spec = fixture.spec(&format!("echo from inside | nc -w 60 10.0.2.2 {port}"));
-        spec.network = true;
-        let received = tokio::spawn(async move {
-            let (mut stream, _from) = listener.accept().await.unwrap();
-            let mut line = [0; 12];
-            tokio::io::AsyncReadExt::read_exact(&mut stream, &mut line).await.unwrap();
-            line
-        });
-        let (exit, _, err) = fixture.run(&spec).await;
-        assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
-        assert_eq!(&with_timeout(received).await.unwrap(), b"from inside\n");
-    }
-}
-
 /// Each pre-booted VM runs one job. Unused ones stop with the daemon.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pre_booted_vms_are_used_once() {
@@ -195,6 +164,37 @@ async fn output_files_are_collected() {
 
 mod soak {
     use super::*;
+
+    mod slowest {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn output_is_truncated_and_network_is_available_on_request() {
+            let Some(fixture) = Fixture::with_vms() else { return };
+            let mut spec = fixture.spec("yes | head -c 20000000; echo end >&2");
+            spec.output_bytes_max = 100_000;
+            let (exit, out, err) = fixture.run(&spec).await;
+            assert_eq!(
+                (&exit.outcome, exit.out_truncated, text(&err)),
+                (&AttemptOutcome::Code(0), true, "end\n".to_owned()),
+                "{exit:?}"
+            );
+            assert!(!out.is_empty() && out.len() <= 200_000, "{}", out.len());
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let mut spec = fixture.spec(&format!("echo from inside | nc -w 60 10.0.2.2 {port}"));
+            spec.network = true;
+            let received = tokio::spawn(async move {
+                let (mut stream, _from) = listener.accept().await.unwrap();
+                let mut line = [0; 12];
+                tokio::io::AsyncReadExt::read_exact(&mut stream, &mut line).await.unwrap();
+                line
+            });
+            let (exit, _, err) = fixture.run(&spec).await;
+            assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
+            assert_eq!(&with_timeout(received).await.unwrap(), b"from inside\n");
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn failure_to_collect_files_is_reported() {

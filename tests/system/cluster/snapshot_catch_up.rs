@@ -86,19 +86,15 @@ fn check_catch_up(keep: u64, min_duration: Duration) {
     check_states(&lab, &nodes);
 }
 
-mod slow {
+mod soak {
     use super::*;
 
     #[test]
     fn follower_behind_the_compacted_log_gets_a_snapshot() {
         check_catch_up(1_000, Duration::ZERO);
     }
-}
 
-/// The long variant, about seven minutes.
-mod soak {
-    use super::*;
-
+    /// About seven minutes.
     #[test]
     fn follower_catches_up_after_five_minutes_of_load() {
         check_catch_up(10_000, Duration::from_secs(300));

@@ -127,7 +127,7 @@ fn raise_descriptor_limit(connections: u64) -> bool {
     maximum.is_none_or(|m| m > connections + 100) && setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()
 }
 
-mod slow {
+mod soak {
     use super::*;
 
     const CONNECTIONS: u64 = 1_000;
@@ -182,6 +182,10 @@ mod slow {
         );
         client.read_status();
     }
+}
+
+mod slow {
+    use super::*;
 
     #[test]
     fn ten_thousand_fids_and_a_thousand_blocked_reads() {

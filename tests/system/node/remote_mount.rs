@@ -410,7 +410,7 @@ async fn writes_in_flight_take_effect_at_most_once() {
     }
 }
 
-mod slow {
+mod soak {
     use super::*;
 
     #[test]
@@ -419,6 +419,10 @@ mod slow {
         let remote = RemoteMount::of_node(&node);
         run(&mut FuseClient(remote.path()));
     }
+}
+
+mod slow {
+    use super::*;
 
     #[test]
     fn frozen_server_does_not_hang_the_mount() {

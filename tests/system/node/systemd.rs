@@ -120,36 +120,40 @@ fn assert_contains_all(console: &str, expected: &[&str]) {
 }
 
 mod guest {
-    use super::*;
+    mod soak {
+        mod slowest {
+            use crate::node::systemd::*;
 
-    #[test]
-    fn jobs_run_and_are_limited_under_cgroup_v2() {
-        let console = boot(&[], "exec chroot . /usr/bin/bash /node", JOBS, ScriptMode::Console);
-        let expected = [
-            "cgroups v2 /sys/fs/cgroup/blixard/",
-            "\nit is user 21",
-            "\nit ended with 3\n",
-            "\nfailed\nmemory-limit reached\n",
-            "\non\ncancelled\n",
-            "\nno job cgroup is left\n",
-        ];
-        assert_contains_all(&console, &expected);
-    }
+            #[test]
+            fn jobs_run_and_are_limited_under_cgroup_v2() {
+                let console = boot(&[], "exec chroot . /usr/bin/bash /node", JOBS, ScriptMode::Console);
+                let expected = [
+                    "cgroups v2 /sys/fs/cgroup/blixard/",
+                    "\nit is user 21",
+                    "\nit ended with 3\n",
+                    "\nfailed\nmemory-limit reached\n",
+                    "\non\ncancelled\n",
+                    "\nno job cgroup is left\n",
+                ];
+                assert_contains_all(&console, &expected);
+            }
 
-    #[test]
-    fn workloads_survive_a_service_kill_and_restart() {
-        let console = boot(&[images().to_str().unwrap()], SYSTEMD, SERVICE, ScriptMode::Init);
-        let expected = [
-            "\nfirst: active, web running\n",
-            "\nkilled: active, web paused\n",
-            "\nstopped: active, web paused\n",
-            "\n-900 0::/system.slice/blixard.\n0 0::/blixard.slice/blixard-guests.\n0 0::/blixard.slice/blixard-guests.\n",
-            "\nweighted\n",
-            "\nthey are the same\n",
-            "\nfailed\non\nit read so\nexit code 5\n",
-            "\nwithout a cluster: 78, 0 restarts\n",
-            "the host is shutting down: asking its guests to power off guests=1\n",
-        ];
-        assert_contains_all(&console, &expected);
+            #[test]
+            fn workloads_survive_a_service_kill_and_restart() {
+                let console = boot(&[images().to_str().unwrap()], SYSTEMD, SERVICE, ScriptMode::Init);
+                let expected = [
+                    "\nfirst: active, web running\n",
+                    "\nkilled: active, web paused\n",
+                    "\nstopped: active, web paused\n",
+                    "\n-900 0::/system.slice/blixard.\n0 0::/blixard.slice/blixard-guests.\n0 0::/blixard.slice/blixard-guests.\n",
+                    "\nweighted\n",
+                    "\nthey are the same\n",
+                    "\nfailed\non\nit read so\nexit code 5\n",
+                    "\nwithout a cluster: 78, 0 restarts\n",
+                    "the host is shutting down: asking its guests to power off guests=1\n",
+                ];
+                assert_contains_all(&console, &expected);
+            }
+        }
     }
 }

@@ -46,7 +46,7 @@ impl Caddy {
     }
 }
 
-mod slow {
+mod soak {
     use super::super::fixture::{Gateway, Site};
     use super::super::wire::Guest;
     use super::cases::Case;

@@ -1,5 +1,5 @@
-//! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
-//! everything that needs only one.
+//! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so CI boots it once,
+//! and one long test checks everything else that needs only one boot.
 
 use crate::cluster::lab::{Lab, NAMES, Node, cluster_with_config};
 use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
@@ -26,32 +26,45 @@ runcmd:
 ";
 
 #[test]
-fn a_stock_cloud_image_becomes_a_server() {
-    let lab = Lab::new(3);
+fn cloud_init_configures_a_stock_cloud_image() {
+    let lab = Lab::new(2);
     let _upstream = UpstreamDns::start(&lab);
-    let config = format!("[network]\ndns_upstream = ['{OUTSIDE_ADDRESS}']\n");
-    let mut web = Web::launch(&lab, cluster_with_config(&config, "qemu", &lab, 1).remove(0));
-
+    let web = Web::launch(&lab, node_with_upstream_dns(&lab));
     web.is_configured_by_cloud_init();
-    web.resolves_names();
-    web.reaches_the_outside_through_nat(&lab);
     web.serves_its_published_port(&lab);
-    web.runs_commands_and_copies_files();
-    web.outlives_the_daemon(&lab);
-    let mut worker = web.migrates_to_a_new_worker(&lab);
-    web.takes_new_keys_and_is_reached_over_dial(&lab);
-
     web.node.blixard(&["kill", "web"]);
-    let id = web.status("id");
-    web.node.write("vms/web/ctl", "delete\n").unwrap();
-    wait_for("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
-    web.node.blixard(&["image", "rm", "debian"]);
-    worker.stop();
-    web.node.stop();
 }
 
 mod soak {
     use super::*;
+
+    mod slowest {
+        use super::*;
+
+        #[test]
+        fn a_stock_cloud_image_becomes_a_server() {
+            let lab = Lab::new(3);
+            let _upstream = UpstreamDns::start(&lab);
+            let mut web = Web::launch(&lab, node_with_upstream_dns(&lab));
+
+            web.is_configured_by_cloud_init();
+            web.resolves_names();
+            web.reaches_the_outside_through_nat(&lab);
+            web.serves_its_published_port(&lab);
+            web.runs_commands_and_copies_files();
+            web.outlives_the_daemon(&lab);
+            let mut worker = web.migrates_to_a_new_worker(&lab);
+            web.takes_new_keys_and_is_reached_over_dial(&lab);
+
+            web.node.blixard(&["kill", "web"]);
+            let id = web.status("id");
+            web.node.write("vms/web/ctl", "delete\n").unwrap();
+            wait_for("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
+            web.node.blixard(&["image", "rm", "debian"]);
+            worker.stop();
+            web.node.stop();
+        }
+    }
 
     #[test]
     fn a_stock_cloud_image_keeps_its_files_over_a_restart() {
@@ -104,6 +117,11 @@ mod soak {
         assert_eq!(web.exec("hostname -I").trim(), web.node.read("vms/web/ip").trim(), "it has its new address");
         web.node.blixard(&["kill", "web"]);
     }
+}
+
+fn node_with_upstream_dns(lab: &Lab) -> Node {
+    let config = format!("[network]\ndns_upstream = ['{OUTSIDE_ADDRESS}']\n");
+    cluster_with_config(&config, "qemu", lab, 1).remove(0)
 }
 
 struct Web {

@@ -121,55 +121,64 @@ fn three_destroyed_nodes_return_from_their_backups() {
     nodes.iter_mut().for_each(Node::stop);
 }
 
-#[test]
-fn a_restored_vm_starts_where_its_files_are_and_a_blank_disk_never_replaces_them() {
-    let lab = Lab::new(3);
-    let _guests;
-    let mut nodes = [0, 1, 2].map(|index| new_host(&lab, index));
-    _guests = Leftovers::of(&nodes);
-    let [alpha, beta, gamma] = &mut nodes;
-    alpha.bootstrap();
-    alpha.blixard(&["image", "import", "counter", boot_counter::build(lab.dir()).to_str().unwrap()]);
-    for vm in ["web", "db"] {
-        create(alpha, vm, "root");
-        boot(alpha, vm, 1);
+mod soak {
+    mod slowest {
+        use super::super::*;
+
+        #[test]
+        fn a_restored_vm_starts_where_its_files_are_and_a_blank_disk_never_replaces_them() {
+            let lab = Lab::new(3);
+            let _guests;
+            let mut nodes = [0, 1, 2].map(|index| new_host(&lab, index));
+            _guests = Leftovers::of(&nodes);
+            let [alpha, beta, gamma] = &mut nodes;
+            alpha.bootstrap();
+            alpha.blixard(&["image", "import", "counter", boot_counter::build(lab.dir()).to_str().unwrap()]);
+            for vm in ["web", "db"] {
+                create(alpha, vm, "root");
+                boot(alpha, vm, 1);
+            }
+            shell(&lab, alpha, "blixard snapshot create web old; blixard cat backup > cluster");
+            shell(&lab, alpha, "blixard snapshot create web later; blixard snapshot rm web old; blixard kill web db");
+            alpha.stop();
+
+            shell(
+                &lab,
+                beta,
+                &format!(
+                    "blixard restore cluster --node beta --advertise {}; cp -r alpha/data/blobs beta/data",
+                    beta.address()
+                ),
+            );
+            beta.start(&[]);
+            gamma.join_as(beta, "worker");
+            assert!(shell(&lab, beta, "! blixard start web 2>&1").contains("its disk is missing"));
+            shell(&lab, beta, "cp -r alpha/data/vms/1 gamma/data/vms");
+            boot(beta, "web", 2);
+            assert_eq!(beta.value("vms/web/status", "node").as_deref(), Some("gamma"));
+            assert_eq!(
+                shell(&lab, beta, "blixard snapshot list web | awk 'NR > 1 { print $1, $2 }'"),
+                "found-2 ready\n"
+            );
+            shell(&lab, beta, "blixard backup web backups");
+
+            beta.write("vms/db/ctl", "blank-disk\nset node=beta\n").unwrap();
+            boot(beta, "db", 1);
+            beta.write("vms/db/ctl", "set node=\n").unwrap();
+            shell(
+                &lab,
+                beta,
+                "cp -r alpha/data/vms/2 gamma/data/vms; blixard migrate db; blixard kill web db; blixard rm vms/2",
+            );
+            wait_for("the deletion", || !beta.path("vms/2").exists());
+            shell(&lab, beta, "cmp alpha/data/vms/2/disk.qcow2 gamma/data/vms/2.removed-1/disk.qcow2");
+            assert!(gamma.read("nodes/gamma/leaks").contains("2.removed-1"));
+
+            // A backup does not wait for a disk job whose node is down.
+            gamma.kill();
+            beta.write("vms/web/ctl", "remove-snapshot name=found-2\n").unwrap();
+            assert!(shell(&lab, beta, "! blixard backup web backups 2>&1").contains("is down"));
+            beta.stop();
+        }
     }
-    shell(&lab, alpha, "blixard snapshot create web old; blixard cat backup > cluster");
-    shell(&lab, alpha, "blixard snapshot create web later; blixard snapshot rm web old; blixard kill web db");
-    alpha.stop();
-
-    shell(
-        &lab,
-        beta,
-        &format!(
-            "blixard restore cluster --node beta --advertise {}; cp -r alpha/data/blobs beta/data",
-            beta.address()
-        ),
-    );
-    beta.start(&[]);
-    gamma.join_as(beta, "worker");
-    assert!(shell(&lab, beta, "! blixard start web 2>&1").contains("its disk is missing"));
-    shell(&lab, beta, "cp -r alpha/data/vms/1 gamma/data/vms");
-    boot(beta, "web", 2);
-    assert_eq!(beta.value("vms/web/status", "node").as_deref(), Some("gamma"));
-    assert_eq!(shell(&lab, beta, "blixard snapshot list web | awk 'NR > 1 { print $1, $2 }'"), "found-2 ready\n");
-    shell(&lab, beta, "blixard backup web backups");
-
-    beta.write("vms/db/ctl", "blank-disk\nset node=beta\n").unwrap();
-    boot(beta, "db", 1);
-    beta.write("vms/db/ctl", "set node=\n").unwrap();
-    shell(
-        &lab,
-        beta,
-        "cp -r alpha/data/vms/2 gamma/data/vms; blixard migrate db; blixard kill web db; blixard rm vms/2",
-    );
-    wait_for("the deletion", || !beta.path("vms/2").exists());
-    shell(&lab, beta, "cmp alpha/data/vms/2/disk.qcow2 gamma/data/vms/2.removed-1/disk.qcow2");
-    assert!(gamma.read("nodes/gamma/leaks").contains("2.removed-1"));
-
-    // A backup does not wait for a disk job whose node is down.
-    gamma.kill();
-    beta.write("vms/web/ctl", "remove-snapshot name=found-2\n").unwrap();
-    assert!(shell(&lab, beta, "! blixard backup web backups 2>&1").contains("is down"));
-    beta.stop();
 }

@@ -6,7 +6,8 @@ use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor, form_cluster, new_
 use crate::support::images::images;
 use crate::transcript::{check_output, load_steps, to_script};
 
-/// `name` may list several transcripts, which share one shell.
+/// `name` may list several transcripts, which share one shell. CI often runs only the first part of a subject, and
+/// `soak::slowest` runs it with the parts that continue it.
 fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     let steps = Vec::from_iter(name.split(' ').flat_map(|name| load_steps(&format!("cluster/{name}.sh"))));
     let lab = Lab::new(hosts);
@@ -80,48 +81,23 @@ fn verbs_work_after_a_pause_a_fork_or_damage() {
 }
 
 #[test]
-fn three_disks_keep_their_bytes_and_serials() {
-    run(local, 2, "disks");
-}
-
-#[test]
 fn volumes_are_filled_moved_and_guarded() {
     run(local, 2, "volumes");
 }
 
 #[test]
-fn volumes_keep_their_history_in_a_restored_cluster() {
-    run(local, 1, "volumes-restored");
+fn a_viewer_types_on_the_display_through_another_node() {
+    run(local, 2, "display clean-up");
 }
 
 #[test]
-fn a_guest_routes_between_pools_and_egress_is_limited() {
-    run(local, 2, "networks");
+fn a_guest_boots_from_ceph_migrates_and_moves_its_disk() {
+    run(shared, 2, "ceph ceph-disks ceph-migration");
 }
 
 #[test]
-fn the_display_and_the_cdrom_work_through_another_node() {
-    run(local, 2, "display");
-}
-
-#[test]
-fn a_guest_on_ceph_fails_over_and_its_predecessor_is_fenced() {
-    run(shared, 3, "ceph ceph-failover");
-}
-
-#[test]
-fn a_guest_is_paused_while_its_storage_move_lacks_a_daemon() {
-    run(shared, 3, "move-switch");
-}
-
-#[test]
-fn a_plan_saves_prunes_copies_and_restores() {
-    run(local, 2, "plans");
-}
-
-#[test]
-fn a_witness_votes_and_holds_backups_but_nothing_else() {
-    run(with_witness, 3, "witness");
+fn a_plan_saves_a_running_vm_and_its_owner_restores_it() {
+    run(local, 2, "plans plans-restore");
 }
 
 #[test]
@@ -130,18 +106,8 @@ fn a_lost_nodes_disks_are_recovered_from_one_intact_backup() {
 }
 
 #[test]
-fn a_restore_finds_the_newest_data_of_each_disk_and_its_owner() {
-    run(local, 1, "restores");
-}
-
-#[test]
 fn container_images_are_pulled_merged_and_checked() {
-    run(local, 1, "registry container-imports");
-}
-
-#[test]
-fn container_images_run_as_jobs_and_vms() {
-    run(local, 2, "registry containers");
+    run(local, 1, "registry container-imports container-damage");
 }
 
 #[test]
@@ -151,27 +117,7 @@ fn a_service_gets_its_settings_and_reports_its_failure() {
 
 #[test]
 fn the_data_of_a_service_outlasts_its_image() {
-    run(local, 2, "services service-data");
-}
-
-#[test]
-fn a_service_is_stopped_changed_and_rolled_back() {
-    run(local, 1, "services service-changes");
-}
-
-#[test]
-fn the_commands_of_the_how_tos_work() {
-    run(local, 2, "how-tos");
-}
-
-#[test]
-fn a_process_outlasts_a_suspend() {
-    run(local, 2, "suspend");
-}
-
-#[test]
-fn forks_share_a_past_and_nothing_else() {
-    run(local, 2, "forks");
+    run(local, 2, "services service-data clean-up");
 }
 
 #[test]
@@ -180,28 +126,13 @@ fn a_command_runs_in_the_clients_directory() {
 }
 
 #[test]
-fn a_shared_directory_serves_two_terminals_and_a_repository() {
-    run(local, 1, "cpu-work");
-}
-
-#[test]
-fn a_job_reaches_only_its_names_with_a_key_that_it_cannot_read() {
-    run(with_outside, 1, "egress-jobs");
-}
-
-#[test]
 fn a_key_goes_into_its_place_in_a_url_and_through_a_proxy() {
     run(with_outside, 1, "egress-requests");
 }
 
 #[test]
-fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
-    run(with_outside, 3, "egress-vms");
-}
-
-#[test]
-fn a_private_name_follows_its_vm_and_admits_only_its_users() {
-    run(with_ingress, 3, "names");
+fn every_node_serves_a_private_name_to_its_users() {
+    run(with_ingress, 3, "names clean-up");
 }
 
 #[test]
@@ -210,33 +141,28 @@ fn a_taken_port_degrades_the_node_and_clients_wait_for_a_daemon() {
 }
 
 #[test]
-fn certificates_for_names_are_ordered_renewed_and_reloaded() {
-    run(with_ingress, 3, "certificates");
+fn every_node_gets_the_certificates_of_an_acme_ca() {
+    run(with_ingress, 3, "certificates clean-up");
 }
 
 #[test]
 fn an_idle_vm_sleeps_until_it_is_called() {
-    run(with_ingress, 3, "sleep");
+    run(with_ingress, 3, "sleep clean-up");
 }
 
 #[test]
-fn a_guest_forks_itself_and_controls_its_children() {
-    run(local, 2, "guest-tree");
+fn a_guest_forks_itself_through_its_own_tree() {
+    run(local, 2, "guest-tree guest-tree-deletion");
 }
 
 #[test]
 fn a_call_gives_its_outcome_on_every_frontend() {
-    run(with_ingress, 2, "services calls");
+    run(with_ingress, 2, "services calls clean-up");
 }
 
 #[test]
 fn jobs_start_from_a_template() {
     run(local, 1, "job-templates");
-}
-
-#[test]
-fn a_boot_gets_the_nodes_agent_and_saved_memory_keeps_its_own() {
-    run(with_own_images, 2, "services agent-upgrade");
 }
 
 mod soak {
@@ -305,6 +231,135 @@ mod soak {
     #[test]
     fn debians_installer_reaches_its_first_question() {
         run(local, 2, "installer");
+    }
+
+    mod slowest {
+        use super::*;
+
+        #[test]
+        fn three_disks_keep_their_bytes_and_serials() {
+            run(local, 2, "disks");
+        }
+
+        #[test]
+        fn volumes_keep_their_history_in_a_restored_cluster() {
+            run(local, 1, "volumes-restored");
+        }
+
+        #[test]
+        fn a_guest_routes_between_pools_and_egress_is_limited() {
+            run(local, 2, "networks");
+        }
+
+        #[test]
+        fn the_display_and_the_cdrom_work_through_another_node() {
+            run(local, 2, "display display-cdrom");
+        }
+
+        #[test]
+        fn a_guest_on_ceph_fails_over_and_its_predecessor_is_fenced() {
+            run(shared, 3, "ceph ceph-failover");
+        }
+
+        #[test]
+        fn a_guest_is_paused_while_its_storage_move_lacks_a_daemon() {
+            run(shared, 3, "move-switch");
+        }
+
+        #[test]
+        fn a_plan_saves_prunes_copies_and_restores() {
+            run(local, 2, "plans plans-upkeep");
+        }
+
+        #[test]
+        fn a_witness_votes_and_holds_backups_but_nothing_else() {
+            run(with_witness, 3, "witness");
+        }
+
+        #[test]
+        fn a_restore_finds_the_newest_data_of_each_disk_and_its_owner() {
+            run(local, 1, "restores");
+        }
+
+        #[test]
+        fn container_images_run_as_jobs_and_vms() {
+            run(local, 2, "registry containers");
+        }
+
+        #[test]
+        fn the_data_of_a_service_is_forked_and_restored() {
+            run(local, 2, "services service-data service-copies");
+        }
+
+        #[test]
+        fn a_service_is_stopped_changed_and_rolled_back() {
+            run(local, 1, "services service-changes");
+        }
+
+        #[test]
+        fn the_commands_of_the_how_tos_work() {
+            run(local, 2, "how-tos");
+        }
+
+        #[test]
+        fn a_process_outlasts_a_suspend() {
+            run(local, 2, "suspend");
+        }
+
+        #[test]
+        fn forks_share_a_past_and_nothing_else() {
+            run(local, 2, "forks");
+        }
+
+        #[test]
+        fn a_shared_directory_serves_two_terminals_and_a_repository() {
+            run(local, 1, "cpu-work");
+        }
+
+        #[test]
+        fn a_job_reaches_only_its_names_with_a_key_that_it_cannot_read() {
+            run(with_outside, 1, "egress-jobs");
+        }
+
+        #[test]
+        fn a_vm_keeps_its_names_and_its_key_wherever_it_runs() {
+            run(with_outside, 3, "egress-vms");
+        }
+
+        #[test]
+        fn a_private_name_follows_its_vm_and_admits_only_its_users() {
+            run(with_ingress, 3, "names names-changes");
+        }
+
+        #[test]
+        fn certificates_for_names_are_ordered_renewed_and_reloaded() {
+            run(with_ingress, 3, "certificates certificates-renewal");
+        }
+
+        #[test]
+        fn a_sleeper_outlasts_a_drain_and_a_failover() {
+            run(with_ingress, 3, "sleep sleep-faults");
+        }
+
+        #[test]
+        fn a_guest_forks_itself_and_controls_its_children() {
+            run(local, 2, "guest-tree guest-tree-changes");
+        }
+
+        #[test]
+        fn calls_reach_suspended_and_sleeping_vms() {
+            run(with_ingress, 2, "services calls calls-asleep");
+        }
+
+        #[test]
+        fn a_boot_gets_the_nodes_agent_and_saved_memory_keeps_its_own() {
+            run(with_own_images, 2, "services agent-upgrade");
+        }
+
+        #[test]
+        fn every_form_of_a_container_image_gives_the_same_disk() {
+            run(local, 1, "registry container-imports container-forms container-damage");
+        }
     }
 
     mod qemu_upgrade {
@@ -486,7 +541,7 @@ mod soak {
 
         #[test]
         fn root_disks_are_clones_with_limited_keys() {
-            run(shared, 2, "ceph ceph-images");
+            run(shared, 2, "ceph ceph-disks ceph-images");
         }
 
         #[test]
@@ -496,7 +551,7 @@ mod soak {
 
         #[test]
         fn a_plan_saves_and_restores() {
-            run(shared, 2, "ceph plans");
+            run(shared, 2, "ceph plans plans-upkeep");
         }
     }
 

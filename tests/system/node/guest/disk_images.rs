@@ -87,22 +87,6 @@ fn the_root_disk_is_private_survives_stops_and_grows() {
 }
 
 #[test]
-fn an_unbootable_disk_fails_with_advice_and_boots_from_a_cdrom() {
-    let node = Node::qemu();
-    run(&node, "truncate -s 1M $F/blank; qemu-img convert -f raw -O qcow2 $F/blank $F/blank.qcow2");
-    run(&node, "blixard image import blank $F/blank.qcow2");
-    run(&node, "blixard image import grub /usr/lib/grub-rescue/grub-rescue-cdrom.iso");
-    let id = node.new_vm("image=blank memory=64M").unwrap();
-    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-    assert_eq!(node.read(&format!("vms/{id}/ready")), "failed\n");
-    assert!(status(&node, id, "error").starts_with("no bootable device"), "{}", status(&node, id, "error"));
-    assert_eq!(node.qemu_processes(), []);
-    ctl(&node, id, "set cdrom=grub\nstart", "running");
-    wait_for_console(&node, id, "GNU GRUB");
-    ctl(&node, id, "kill", "stopped");
-}
-
-#[test]
 fn an_iso_boots_until_something_is_installed_on_the_disk() {
     let node = node();
     run(&node, "blixard image import grub /usr/lib/grub-rescue/grub-rescue-cdrom.iso");
@@ -183,4 +167,26 @@ fn bad_or_interrupted_write_leaves_the_disk_unchanged() {
     assert_write(&node, id, "failed", "the disk is unchanged");
     assert_eq!(disk_files(&node, id), "disk.of disk.qcow2");
     boot(&node, id, 2, 8);
+}
+
+mod soak {
+    mod slowest {
+        use super::super::*;
+
+        #[test]
+        fn an_unbootable_disk_fails_with_advice_and_boots_from_a_cdrom() {
+            let node = Node::qemu();
+            run(&node, "truncate -s 1M $F/blank; qemu-img convert -f raw -O qcow2 $F/blank $F/blank.qcow2");
+            run(&node, "blixard image import blank $F/blank.qcow2");
+            run(&node, "blixard image import grub /usr/lib/grub-rescue/grub-rescue-cdrom.iso");
+            let id = node.new_vm("image=blank memory=64M").unwrap();
+            node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+            assert_eq!(node.read(&format!("vms/{id}/ready")), "failed\n");
+            assert!(status(&node, id, "error").starts_with("no bootable device"), "{}", status(&node, id, "error"));
+            assert_eq!(node.qemu_processes(), []);
+            ctl(&node, id, "set cdrom=grub\nstart", "running");
+            wait_for_console(&node, id, "GNU GRUB");
+            ctl(&node, id, "kill", "stopped");
+        }
+    }
 }

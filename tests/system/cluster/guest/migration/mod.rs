@@ -10,63 +10,69 @@ use crate::support::wait::wait_for;
 use fixture::{ALPHA, BETA, Fixture, GAMMA, Step};
 use rustix::io::Errno;
 
-#[test]
-fn a_busy_guest_migrates_ten_times_and_keeps_its_connection() {
-    let fixture = Fixture::new(Lab::new(3), "[limits]\nmemory = '1G'\n", "worker", "");
-    let (alpha, boot_id) = (fixture.alpha(), fixture.boot_id());
-    bad_targets_are_refused(&fixture);
-    a_migration_excludes_other_changes_until_it_is_cancelled(&fixture);
+mod soak {
+    mod slowest {
+        use super::super::*;
 
-    // A move back follows at once, while the target may still be removing its old copy.
-    for target in [GAMMA, BETA, ALPHA, GAMMA] {
-        fixture.migrate(target);
-    }
-    fixture.workload.check();
-    fixture.ctl("snapshot name=midway");
-    assert_eq!(alpha.read("vms/web/wait"), "running\n");
-    let export = || std::fs::read(alpha.path("vms/web/snapshots/midway/disk")).unwrap();
-    let snapshot = export();
-    for target in [ALPHA, BETA, GAMMA, ALPHA, BETA] {
-        fixture.migrate(target);
-        fixture.workload.check();
-        fixture.await_single_copy();
-    }
-    alpha.write("nodes/beta/ctl", "drain\n").unwrap();
-    fixture.await_node(BETA, "schedule", "drained");
-    assert_ne!(fixture.owner(), BETA);
-    fixture.await_single_copy();
+        #[test]
+        fn a_busy_guest_migrates_ten_times_and_keeps_its_connection() {
+            let fixture = Fixture::new(Lab::new(3), "[limits]\nmemory = '1G'\n", "worker", "");
+            let (alpha, boot_id) = (fixture.alpha(), fixture.boot_id());
+            bad_targets_are_refused(&fixture);
+            a_migration_excludes_other_changes_until_it_is_cancelled(&fixture);
 
-    assert!(export() == snapshot, "the snapshot has changed");
-    fixture.ctl("remove-snapshot name=midway");
-    assert_eq!(alpha.read("vms/web/wait"), "running\n");
-    assert_eq!(fixture.status("disk-job-error"), "");
-    fixture.workload.check();
-    assert_eq!((fixture.boot_id(), fixture.status("generation").as_str()), (boot_id, "1"));
-    fixture.await_no_leaks();
-    fixture.finish();
-}
+            // A move back follows at once, while the target may still be removing its old copy.
+            for target in [GAMMA, BETA, ALPHA, GAMMA] {
+                fixture.migrate(target);
+            }
+            fixture.workload.check();
+            fixture.ctl("snapshot name=midway");
+            assert_eq!(alpha.read("vms/web/wait"), "running\n");
+            let export = || std::fs::read(alpha.path("vms/web/snapshots/midway/disk")).unwrap();
+            let snapshot = export();
+            for target in [ALPHA, BETA, GAMMA, ALPHA, BETA] {
+                fixture.migrate(target);
+                fixture.workload.check();
+                fixture.await_single_copy();
+            }
+            alpha.write("nodes/beta/ctl", "drain\n").unwrap();
+            fixture.await_node(BETA, "schedule", "drained");
+            assert_ne!(fixture.owner(), BETA);
+            fixture.await_single_copy();
 
-#[test]
-fn a_guest_that_migrates_throughout_its_boot_answers_afterwards() {
-    let lab = Lab::new(2);
-    let nodes = cluster_with_config("", "qemu", &lab, 2);
-    let (alpha, _leftovers) = (&nodes[ALPHA], Leftovers::of(&nodes));
-    let ctl = |line: &str| {
-        alpha.write("vms/web/ctl", &format!("{line}\n")).unwrap();
-        assert_eq!(alpha.read("vms/web/wait"), "running\n");
-        for key in ["migration-error", "disk-job-error"] {
-            assert_eq!(alpha.value("vms/web/status", key).unwrap_or_default(), "", "{line}");
+            assert!(export() == snapshot, "the snapshot has changed");
+            fixture.ctl("remove-snapshot name=midway");
+            assert_eq!(alpha.read("vms/web/wait"), "running\n");
+            assert_eq!(fixture.status("disk-job-error"), "");
+            fixture.workload.check();
+            assert_eq!((fixture.boot_id(), fixture.status("generation").as_str()), (boot_id, "1"));
+            fixture.await_no_leaks();
+            fixture.finish();
         }
-    };
-    alpha.new_object("vms/new", "name=web image=tiny memory=128M disk=16M restart=never").unwrap();
-    ctl("start");
-    ctl("snapshot name=early");
-    // A node reports readiness between migrations, so an unbroken series of them must not wait for it.
-    (0..12).for_each(|_| ctl("migrate"));
-    wait_for("the guest agent", || alpha.value("vms/web/status", "guest").as_deref() == Some("ready"));
-    ctl("remove-snapshot name=early");
-    assert_eq!(alpha.blixard(&["exec", "web", "--", "echo", "up"]), "up\n");
-    alpha.blixard(&["kill", "web"]);
+
+        #[test]
+        fn a_guest_that_migrates_throughout_its_boot_answers_afterwards() {
+            let lab = Lab::new(2);
+            let nodes = cluster_with_config("", "qemu", &lab, 2);
+            let (alpha, _leftovers) = (&nodes[ALPHA], Leftovers::of(&nodes));
+            let ctl = |line: &str| {
+                alpha.write("vms/web/ctl", &format!("{line}\n")).unwrap();
+                assert_eq!(alpha.read("vms/web/wait"), "running\n");
+                for key in ["migration-error", "disk-job-error"] {
+                    assert_eq!(alpha.value("vms/web/status", key).unwrap_or_default(), "", "{line}");
+                }
+            };
+            alpha.new_object("vms/new", "name=web image=tiny memory=128M disk=16M restart=never").unwrap();
+            ctl("start");
+            ctl("snapshot name=early");
+            // A node reports readiness between migrations, so an unbroken series of them must not wait for it.
+            (0..12).for_each(|_| ctl("migrate"));
+            wait_for("the guest agent", || alpha.value("vms/web/status", "guest").as_deref() == Some("ready"));
+            ctl("remove-snapshot name=early");
+            assert_eq!(alpha.blixard(&["exec", "web", "--", "echo", "up"]), "up\n");
+            alpha.blixard(&["kill", "web"]);
+        }
+    }
 }
 
 fn bad_targets_are_refused(fixture: &Fixture) {
