@@ -1,49 +1,18 @@
 //! Conditions: transient problems that a VM's `error` shows until the agent clears them.
 //!
-//! The log stores only the text, and a later run of the daemon must recognise it. [`is_condition`] does that by the
-//! start of the message, which survives truncation. The prefixes are therefore a stored format: keep recognising one
-//! that a release has written. The rest of a message can change freely.
+//! Decisions use a condition's [`ConditionKind`]. Older rules store only the message, and older releases recognise it
+//! by its start, so each message keeps its prefix from [`blixard_text::older_messages`]. The rest can change freely.
 
 use blixard_engine_hypervisor::WriteFault;
-use blixard_engine_state::{ActualState, Vm};
+use blixard_engine_state::rules::Rules;
+use blixard_engine_state::{ActualState, ConditionKind, Vm, VmReport};
+use blixard_text::older_messages::{
+    ACTOR_GIVEN_UP, ADOPTION_FAILED, AWAITING_IMAGE, AWAITING_LOCK, AWAITING_VM, FILE_SYSTEM_FULL, GROW_FAILED,
+    KILL_FAILED, PAUSE_FAILED, RECORD_UNREADABLE, RESUME_FAILED, WRITE_FAILED,
+};
 use std::fmt;
 
-const RECORD_UNREADABLE: &str = "its record cannot be read: ";
-const ADOPTION_FAILED: &str = "its process cannot be adopted: ";
-const PAUSE_FAILED: &str = "it cannot be paused yet: ";
-const RESUME_FAILED: &str = "it cannot be resumed yet: ";
-const GROW_FAILED: &str = "its disk cannot be grown: ";
-const KILL_FAILED: &str = "one of its processes cannot be killed: ";
-const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
-const AWAITING_IMAGE: &str = "waiting for image '";
-const AWAITING_LOCK: &str = "waiting for the disk's lock";
-const AWAITING_VM: &str = "waiting for vm '";
-const WRITE_FAILED: &str = "its disk cannot be written: ";
-
-const PREFIXES: [&str; 11] = [
-    RECORD_UNREADABLE,
-    ADOPTION_FAILED,
-    PAUSE_FAILED,
-    RESUME_FAILED,
-    GROW_FAILED,
-    KILL_FAILED,
-    ACTOR_GIVEN_UP,
-    AWAITING_IMAGE,
-    AWAITING_LOCK,
-    AWAITING_VM,
-    WRITE_FAILED,
-];
-
-/// Earlier releases marked a condition by the end of its message.
-const LEGACY_SUFFIXES: [&str; 5] = [
-    "; it is asked again, or kill the vm",
-    "; it is tried again",
-    " before it is gone",
-    ", or start the node anew",
-    "; the VM starts when the image has arrived",
-];
-
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     RecordUnreadable { reason: String },
     AdoptionFailed { reason: String },
@@ -57,6 +26,32 @@ pub enum Condition {
     AwaitingVm { name: String },
     DiskLocked,
     WriteFailed(WriteFault),
+}
+
+impl Condition {
+    pub fn kind(&self) -> ConditionKind {
+        match self {
+            Condition::GrowFailed { .. } => ConditionKind::GrowFailed,
+            Condition::WriteFailed(WriteFault::NoSpace) => ConditionKind::FileSystemFull,
+            Condition::WriteFailed(WriteFault::Other) => ConditionKind::WriteFailed,
+            _ => ConditionKind::Other,
+        }
+    }
+
+    /// The report that makes it the VM's error.
+    pub fn report(&self, rules: Rules) -> VmReport {
+        let message = self.to_string();
+        if rules.reports_condition_kinds() {
+            VmReport::Condition { kind: self.kind(), message }
+        } else {
+            VmReport::Trouble { message }
+        }
+    }
+
+    /// True if the VM's error has its message already, so that a report would add nothing.
+    pub fn is_shown_by(&self, vm: &Vm) -> bool {
+        vm.power.error.as_deref() == Some(self.to_string().as_str())
+    }
 }
 
 impl fmt::Display for Condition {
@@ -77,7 +72,7 @@ impl fmt::Display for Condition {
                  node"
             ),
             Condition::WriteFailed(WriteFault::NoSpace) => {
-                write!(f, "{WRITE_FAILED}the host's file system is full; the guest is paused until there is space")
+                write!(f, "{WRITE_FAILED}{FILE_SYSTEM_FULL}; the guest is paused until there is space")
             }
             Condition::WriteFailed(WriteFault::Other) => {
                 write!(
@@ -97,21 +92,15 @@ impl fmt::Display for Condition {
     }
 }
 
-/// Is this stored error a [`Condition`], written by this release or an earlier one?
-pub fn is_condition(error: &str) -> bool {
-    PREFIXES.iter().any(|prefix| error.starts_with(prefix))
-        || LEGACY_SUFFIXES.iter().any(|suffix| error.ends_with(suffix))
-}
-
 /// Is the VM paused because its host has refused a write?
 pub fn is_write_blocked(vm: &Vm) -> bool {
     vm.power.actual == ActualState::Paused
-        && vm.power.error.as_deref().is_some_and(|error| error.starts_with(WRITE_FAILED))
+        && matches!(vm.power.condition(), Some(ConditionKind::FileSystemFull | ConditionKind::WriteFailed))
 }
 
 /// Why the last attempt to grow the VM's disk has failed. Its node tries again.
 pub fn growth_problem(vm: &Vm) -> Option<&str> {
-    vm.power.error.as_deref()?.strip_prefix(GROW_FAILED)
+    if vm.power.condition() == Some(ConditionKind::GrowFailed) { vm.power.error.as_deref() } else { None }
 }
 
 #[cfg(test)]
@@ -119,8 +108,9 @@ mod tests {
     use super::*;
     use blixard_engine_state::ERROR_BYTES_MAX;
 
+    /// Otherwise an actor under older rules would never clear a condition, or would wait forever for its kind.
     #[test]
-    fn every_condition_is_recognised_even_if_truncated() {
+    fn every_message_tells_its_kind_even_if_truncated() {
         let text = || "x".repeat(ERROR_BYTES_MAX);
         let conditions = [
             Condition::RecordUnreadable { reason: text() },
@@ -132,39 +122,15 @@ mod tests {
             Condition::ActorGivenUp { reason: text() },
             Condition::FetchingImage { image: text() },
             Condition::ImageFetchFailed { image: text(), reason: text() },
+            Condition::AwaitingVm { name: text() },
+            Condition::DiskLocked,
+            Condition::WriteFailed(WriteFault::NoSpace),
+            Condition::WriteFailed(WriteFault::Other),
         ];
-        for message in conditions.map(|condition| condition.to_string()) {
-            assert!(is_condition(&message) && is_condition(&message[..ERROR_BYTES_MAX]), "{message}");
-        }
-    }
-
-    #[test]
-    fn conditions_of_earlier_releases_are_recognised() {
-        let stored = [
-            "its record can't be read: EIO; it is tried again",
-            "its machine does not let itself be taken back: timeout; it is asked again, or kill the vm",
-            "it can't be paused yet: timeout; it is asked again, or kill the vm",
-            "its disk cannot be grown: timeout; it is tried again",
-            "process 7 of vm 1 can't be ended: EIO; it is tried again, and the vm can't be started before it is gone",
-            "its task failed again and again and was given up: it panicked; to have it tried again, kill the vm (or \
-             start it, if it does not run), or start the node anew",
-            "waiting for image 'a', which this node is fetching; the VM starts when the image has arrived",
-        ];
-        for error in stored {
-            assert!(is_condition(error), "{error}");
-        }
-    }
-
-    #[test]
-    fn failures_are_not_conditions() {
-        let stored = [
-            "",
-            "killed by its fence: this node could not renew its lease in time",
-            "its image 'a' has failed: the file is empty",
-            "QEMU could not start the VM: its disk cannot be grown: EIO",
-        ];
-        for error in stored {
-            assert!(!is_condition(error), "{error}");
+        for condition in conditions {
+            let mut message = condition.to_string();
+            message.truncate(ERROR_BYTES_MAX);
+            assert_eq!(ConditionKind::of_older_message(&message), Some(condition.kind()), "{message}");
         }
     }
 }

@@ -10,6 +10,7 @@ mod certificates;
 mod clocks;
 mod clones;
 mod cluster;
+mod conditions;
 mod counts;
 mod devices;
 mod disks;

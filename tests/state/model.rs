@@ -719,7 +719,7 @@ impl Model {
             VmReport::Fenced => "fenced",
             VmReport::RetryDue => "retry-due",
             VmReport::Removed => "removed",
-            VmReport::Trouble { .. } => "trouble",
+            VmReport::Trouble { .. } | VmReport::Condition { .. } => "trouble",
         };
         let mut cell = self.cell(&vm, column);
         if *report == VmReport::GuestReady {

@@ -212,7 +212,7 @@ fn vm_on_a_lost_node_shows_an_error_until_it_returns() {
     cluster.verb(off, VmVerb::Kill).unwrap();
     node_report(&mut cluster, off, VmReport::Ended).unwrap();
     expire_lease(&mut cluster, 2);
-    let error = cluster.expect_vm(vm).power.error.clone().unwrap_or_default();
+    let error = cluster.expect_vm(vm).power.error.as_deref().unwrap_or_default();
     assert!(cluster.expect_vm(vm).power.actual == ActualState::Running && error.contains("'beta' is lost"), "{error}");
     assert_eq!(cluster.expect_vm(off).power.error, None);
     renew(&mut cluster, 2);

@@ -228,6 +228,8 @@ fn table_is_complete_and_closed() {
         VmReport::Failed { .. } | VmReport::PoweredOff | VmReport::Ended | VmReport::RetryDue => {}
         VmReport::Removed | VmReport::Trouble { .. } | VmReport::Fenced | VmReport::GuestReset => {}
         VmReport::DiskLate { .. } | VmReport::DiskHere { .. } => {}
+        // It acts like `Trouble`; see conditions.rs.
+        VmReport::Condition { .. } => {}
         // They affect only VMs with checks; see health.rs.
         VmReport::Health { .. } | VmReport::RestartUnhealthy => {}
         // They affect only VMs with idle=; see sleep.rs.

@@ -160,7 +160,10 @@ pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
 pub use vm::health_check::{HealthCheck, OnUnhealthy};
 pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
 pub use vm::table::Vms;
-pub use vm::{ActualState, Boot, CloudInit, CloudInitStatus, DesiredState, Power, Vm, VmDevices, VmIdentity};
+pub use vm::{
+    ActualState, Boot, CloudInit, CloudInitStatus, ConditionKind, DesiredState, Power, Vm, VmDevices, VmError,
+    VmIdentity,
+};
 pub use volume::location::DiskMove;
 pub use volume::named::{NamedVolume, NamedVolumes, VolumeChanges, VolumeReport, VolumeSource, VolumeVerb};
 pub use volume::search::Search;

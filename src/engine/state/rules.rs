@@ -29,7 +29,8 @@ pub const RULES_VOLUME_LIFECYCLE: u8 = 25;
 /// Calls, `stop wake=yes`, `delete force=yes`, changes for the next boot of a sleeping VM, `file=`, updates of images,
 /// trial restores, and reports of guests' file systems.
 pub const RULES_CALLS: u8 = 26;
-/// Arrays with input or `running-max=`, `retry dependents=yes`, and the output of a job's earlier attempts.
+/// Arrays with input or `running-max=`, `retry dependents=yes`, the output of a job's earlier attempts, and the kinds
+/// of VMs' conditions.
 pub const RULES_SWEEPS: u8 = 27;
 
 /// The rules in force.
@@ -243,5 +244,7 @@ decisions! {
         marks_failed_dependencies,
         /// The output of a job's earlier attempts is kept, and the job records their nodes.
         keeps_earlier_attempts,
+        /// A node reports the kind of a VM's condition beside its message.
+        reports_condition_kinds,
     }
 }

@@ -8,7 +8,7 @@ use crate::record::is_corrupt;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine::condition::Condition;
 use blixard_engine_state::{
-    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, Power, State, Vm, VmId, VmReport,
+    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, Power, State, Vm, VmId,
 };
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
@@ -303,8 +303,8 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
         return;
     }
     let generation = vm.power.generation;
+    let report = Condition::ActorGivenUp { reason: failure }.report(state.rules());
     drop(state);
-    let report = VmReport::Trouble { message: Condition::ActorGivenUp { reason: failure }.to_string() };
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
         blixard_util::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");
     }

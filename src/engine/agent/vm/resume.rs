@@ -54,7 +54,7 @@ pub(super) async fn start(
     };
     kill_processes(shared, machine.vm, Some(&instance.record()), SearchScope::Known)
         .await
-        .map_err(HypervisorError::Transient)?;
+        .map_err(|error| HypervisorError::Transient(error.to_string()))?;
     release(shared, machine.vm).await;
     error.map_or(Ok(None), Err)
 }

@@ -80,7 +80,7 @@ pub(crate) async fn start(
     } else {
         SearchScope::Everywhere
     };
-    kill_processes(shared, vm, None, scope).await.map_err(HypervisorError::Transient)?;
+    kill_processes(shared, vm, None, scope).await.map_err(|error| HypervisorError::Transient(error.to_string()))?;
     let mut guard = StartGuard::new(&shared.host, &shared.leftovers);
     let acquiring = async {
         match launch::prepare_image(&shared.volumes, &plan.vm).await {
@@ -110,7 +110,7 @@ pub(crate) async fn start(
     let killed = kill_processes(shared, vm, process.as_ref(), SearchScope::Everywhere).await;
     guard.undo().await;
     if let Err(reason) = &killed {
-        blixard_util::error!(vm, reason, "cannot kill the process of a failed start");
+        blixard_util::error!(vm, %reason, "cannot kill the process of a failed start");
     }
     // Otherwise keep the record: it is the only way to find a process that is not listed as a leftover.
     if killed.is_ok() || !shared.leftovers.processes_of(vm).is_empty() {

@@ -23,14 +23,24 @@ pub(crate) enum SearchScope {
     Everywhere,
 }
 
-/// Kills every process of a VM. The error names one that survives. It is listed as a leftover, and no replacement may
-/// be started.
+/// A process of the VM may still exist, so no replacement may be started.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KillError {
+    /// The condition names the process, which is listed as a leftover.
+    #[error("{0}")]
+    Survivor(Condition),
+    /// The scan for processes that are in no record has failed.
+    #[error(transparent)]
+    Scan(#[from] HypervisorError),
+}
+
+/// Kills every process of a VM.
 pub(super) async fn kill_processes(
     shared: &AgentShared,
     vm: u64,
     known: Option<&VmProcessId>,
     scope: SearchScope,
-) -> Result<(), String> {
+) -> Result<(), KillError> {
     let mut found = shared.leftovers.processes_of(vm);
     found.extend(known.map(|record| Resource::process(vm, record)));
     let AgentShared { hypervisor, host, leftovers, .. } = shared;
@@ -44,12 +54,12 @@ pub(super) async fn kill_processes(
     };
     if scope == SearchScope::Everywhere || has_helpers() {
         let unrecorded = kill_orphans(&**hypervisor, host, leftovers, &shared.records.vm_dir(vm), &[]).await;
-        survivor = survivor.or(unrecorded.map_err(|e| e.to_string())?);
+        survivor = survivor.or(unrecorded?);
     }
     let Some(process) = survivor else { return Ok(()) };
     let reason =
         shared.leftovers.list().into_iter().find(|(r, _)| *r == process).map(|(_, reason)| reason).unwrap_or_default();
-    Err(Condition::KillFailed { process: process.to_string(), reason }.to_string())
+    Err(KillError::Survivor(Condition::KillFailed { process: process.to_string(), reason }))
 }
 
 /// Kills these processes. Returns a survivor, if any.
@@ -120,9 +130,8 @@ pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RemoveError {
-    /// The text is a [`Condition`].
-    #[error("{0}")]
-    Process(String),
+    #[error(transparent)]
+    Process(#[from] KillError),
     #[error("its disk could not be removed; retrying: {0}")]
     Volume(#[from] VolumeError),
     #[error("some of its resources could not be removed; retrying, and its node's status lists the leftovers")]
@@ -132,7 +141,7 @@ pub(crate) enum RemoveError {
 /// Removes the processes and resources of a VM that was deleted or is elsewhere, and its files if the log allows that.
 pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), RemoveError> {
     // Kill first: the disk and the address are in use while the VM runs.
-    kill_processes(shared, vm, None, SearchScope::Known).await.map_err(RemoveError::Process)?;
+    kill_processes(shared, vm, None, SearchScope::Known).await?;
     let mut is_released = release(shared, vm).await;
     shared.volumes.forget_writers(VmId(vm)).await;
     if shared.volumes.dispose(DiskKey::Root(VmId(vm)), 0).await? {

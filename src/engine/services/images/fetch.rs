@@ -6,7 +6,7 @@ use super::store::ImageStore;
 use blixard_engine::condition::Condition;
 use blixard_engine::report;
 use blixard_engine::storage::blobs::{BlobPin, BlobWriter};
-use blixard_engine_state::{ActualState, Command, Image, NodeId, VmReport};
+use blixard_engine_state::{ActualState, Command, Image, NodeId};
 use blixard_text::Refusal;
 use blixard_util::backoff::Backoff;
 use futures::TryStreamExt;
@@ -83,14 +83,14 @@ async fn copy(store: &ImageStore, image: &Image, node: NodeId, mut writer: BlobW
 }
 
 async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
-    let message = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() }.to_string();
+    let condition = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() };
     let state = store.engine.state();
     let waiting =
         state.vms.on_node(store.node).filter(|vm| vm.power.actual == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
-        .filter(|vm| vm.power.error.as_deref() != Some(&message))
+        .filter(|vm| !condition.is_shown_by(vm))
         .map(|vm| {
-            let report = VmReport::Trouble { message: message.clone() };
+            let report = condition.report(state.rules());
             Command::VmReport { vm: vm.id, generation: vm.power.generation, report }
         })
         .collect();

@@ -20,7 +20,7 @@ impl Nodes {
             return RunOutcome::Lost;
         }
         match new.map(|vm| (vm.power.actual, &vm.power.error)) {
-            Some((ActualState::Failed, error)) => RunOutcome::Failed(error.clone().unwrap_or_default()),
+            Some((ActualState::Failed, error)) => RunOutcome::Failed(error.as_deref().unwrap_or_default().into()),
             Some((ActualState::Starting | ActualState::Waiting, _)) => RunOutcome::Restarted,
             _ => RunOutcome::Stopped,
         }

@@ -140,7 +140,8 @@ impl VmGoals<'_> {
                 self.expect(VmGoal::Running { generation: generation + u64::from(has_yet_to_start) });
             }
             VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill => {
-                self.expect(VmGoal::Stopped { generation, earlier_error: vm.power.error.clone() });
+                let earlier_error = vm.power.error.as_deref().map(Into::into);
+                self.expect(VmGoal::Stopped { generation, earlier_error });
             }
             VmVerb::Pause => self.expect(VmGoal::Paused),
             VmVerb::Suspend => {

@@ -422,7 +422,9 @@ impl fmt::Display for VmReport {
             VmReport::Fenced => f.write_str("fenced"),
             VmReport::RetryDue => f.write_str("retry-due"),
             VmReport::Removed => f.write_str("removed"),
-            VmReport::Trouble { message } => write!(f, "trouble why={}", quote(message)),
+            VmReport::Trouble { message } | VmReport::Condition { message, .. } => {
+                write!(f, "trouble why={}", quote(message))
+            }
         }
     }
 }

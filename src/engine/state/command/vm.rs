@@ -1,13 +1,13 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
 use crate::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_SWEEPS,
     RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::vm::device::{DeviceChange, DeviceVerb};
 use crate::{
-    CloudInit, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, FoundSnapshot, FoundVolume, HealthState,
-    MigrationReport, OperationId, Permission, SnapshotOrigin, SpecChanges, VirtualHardware,
+    CloudInit, ConditionKind, DiskJob, DiskJobOutcome, DiskWrite, ENTRY_FORMAT_MIN, FoundSnapshot, FoundVolume,
+    HealthState, MigrationReport, OperationId, Permission, SnapshotOrigin, SpecChanges, VirtualHardware,
 };
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -281,6 +281,8 @@ pub enum VmReport {
     GuestAddresses(Vec<IpAddr>),
     /// Replaces the list of the USB devices that the running guest lacks.
     HostdevProblems(Vec<crate::hostdev::HostdevProblem>),
+    /// Like `Trouble`, for a transient problem that the node will clear.
+    Condition { kind: ConditionKind, message: String },
 }
 
 impl VmReport {
@@ -328,6 +330,7 @@ impl VmReport {
             VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } => RULES_SNAPSHOTS,
             VmReport::Hardware(hardware) if hardware.cpu_features.is_known() => RULES_VOLUMES,
             VmReport::Hardware(_) | VmReport::Migration { .. } => RULES_MIGRATION,
+            VmReport::Condition { .. } => RULES_SWEEPS,
         }
     }
 }

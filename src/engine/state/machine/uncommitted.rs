@@ -7,9 +7,8 @@ use crate::transaction::Transaction;
 use crate::transaction::context::Context;
 use crate::{
     ActualState, Command, DesiredState, EntryId, Job, JobId, JobReport, LastChange, NodeId, ObjectKind, Principal,
-    RestartPolicy, State, Vm, VmId, VmReport, VmTransition,
+    RestartPolicy, State, Vm, VmError, VmId, VmReport, VmTransition,
 };
-use std::sync::Arc;
 
 /// The `changed_seq` of an object that the preview has changed, and of its directory. Their texts must not be cached.
 pub const UNCOMMITTED_SEQ: u64 = u64::MAX;
@@ -100,7 +99,7 @@ impl Vm {
             vm.power.desired = DesiredState::Stopped;
         }
         if let VmReport::Failed { message, .. } = report {
-            vm.power.error = Some(Arc::from(message.replace(['\n', '\r'], " ")));
+            vm.power.error = Some(VmError::new(message));
         }
         vm
     }

@@ -10,7 +10,7 @@ use crate::volume::snapshot::fork::add_shared_layer;
 use crate::volume::snapshot::rotate;
 use crate::{
     ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmDraft,
-    VmId, VmOperations, VmTransition, Work,
+    VmError, VmId, VmOperations, VmTransition, Work,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -222,7 +222,7 @@ fn disk_job_failed(vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition
         DiskJob::Revert(_) => {}
         // It must not boot from an empty disk in place of the copy.
         DiskJob::CloneFrom { .. } => {
-            vm.power.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
+            vm.power.error = Some(VmError::new(&message));
             if vm.power.actual != ActualState::Stopped {
                 vm.power.desired = DesiredState::Stopped;
                 vm.ended();

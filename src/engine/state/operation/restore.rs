@@ -13,7 +13,7 @@ use crate::volume::named::restore::{SavedVolume, is_missing, reserve_volume, und
 use crate::volume::named::settle::remove_volume;
 use crate::{
     AccessTarget, ActualState, DiskWriteStatus, EventKind, NamedVolume, Operation, OperationKind, Permission, State,
-    VmDraft, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
+    VmDraft, VmError, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
 };
 
 use blixard_text::Refusal;
@@ -240,8 +240,8 @@ pub(super) fn fail(tx: &mut Transaction<'_>, vm: &mut VmDraft, restore: &Restore
     }
     restore.volumes.iter().for_each(|id| undo_reservation(tx, vm, *id, &restore.displaced));
     if ended.is_some_and(|operation| operation.is_irreversible) {
-        vm.power.error =
-            Some("a restore was interrupted, and may lack volumes or firmware state; repeat it with --replace".into());
+        let message = "a restore was interrupted, and may lack volumes or firmware state; repeat it with --replace";
+        vm.power.error = Some(VmError::new(message));
     }
     VmTransition::Changed(EventKind::operation_ended(OperationKind::Restore, Err(reason)))
 }

@@ -12,7 +12,7 @@ use crate::vm::device::ATTACHED_VOLUMES_MAX;
 use crate::volume::named::settle::store_volume;
 use crate::{
     ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Power, RecoveryState, Reply, State, Vm,
-    VmDraft, VmId, VmTransition, Work,
+    VmDraft, VmError, VmId, VmTransition, Work,
 };
 use blixard_text::Refusal;
 use std::sync::Arc;
@@ -342,7 +342,7 @@ impl Power {
     /// In any other state, the VM's error explains that state.
     pub(super) fn explain_wait(&mut self, reason: &str) {
         if self.actual == ActualState::Waiting {
-            self.error = Some(truncate_message(reason, ERROR_BYTES_MAX));
+            self.error = Some(VmError::new(reason));
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::Run;
 use super::device::PlugPhase;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
-use crate::{ActualState, DesiredState, EventKind, HaPolicy, NodeId, OperationKind, Vm};
+use crate::{ActualState, DesiredState, EventKind, HaPolicy, NodeId, OperationKind, Vm, VmError};
 use blixard_util::clock::HybridTime;
 use std::ops::{Deref, DerefMut};
 
@@ -102,7 +102,7 @@ impl VmDraft {
         self.vacate_node();
         self.power.actual = ActualState::Failed;
         self.power.retries.failures = self.power.retries.failures.max(1);
-        self.power.error = Some(truncate_message(message, ERROR_BYTES_MAX));
+        self.power.error = Some(VmError::new(message));
         self.power.placement_reason = None;
         EventKind::failed(message)
     }

@@ -3,11 +3,10 @@
 use super::VmTransition;
 use super::sleep::wakes_to_fail_over;
 use crate::operation::write::UNREPORTED;
-use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Moment;
 use crate::{
     ActualState, DesiredState, DiskId, EventKind, Node, OperationKind, Power, RestartPolicy, State, Vm, VmDraft,
-    frozen_messages,
+    VmError, frozen_messages,
 };
 use blixard_util::mutants::{Mutant, injected};
 
@@ -91,7 +90,7 @@ impl VmDraft {
             return VmTransition::Changed(EventKind::Deleting);
         }
         let message = format!("{cause}; {advice}");
-        self.power.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
+        self.power.error = Some(VmError::new(&message));
         self.power.desired = DesiredState::Stopped;
         self.ended()
     }
@@ -123,7 +122,7 @@ fn lose_process(vm: &mut VmDraft, node_name: &str) -> VmTransition {
         return VmTransition::Unchanged;
     }
     let message = frozen_messages::node_lost(node_name);
-    vm.power.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
+    vm.power.error = Some(VmError::new(&message));
     VmTransition::Changed(EventKind::trouble(&message))
 }
 

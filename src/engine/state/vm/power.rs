@@ -1,6 +1,6 @@
 //! The part of a VM that says whether it should run, and whether and where it does.
 
-use super::{ActualState, DesiredState, Retries, Run, VmHealth};
+use super::{ActualState, ConditionKind, DesiredState, Retries, Run, VmError, VmHealth};
 use crate::{NodeId, Resume};
 use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ pub struct Power {
     pub retries: Retries,
     /// The last result of its checks; see [`crate::Vm::health`].
     pub health: Option<Arc<VmHealth>>,
-    /// The last error message.
-    pub error: Option<Arc<str>>,
+    /// The last error.
+    pub error: Option<VmError>,
 }
 
 impl Power {
@@ -48,6 +48,11 @@ impl Power {
             self.actual,
             ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping
         )
+    }
+
+    /// The kind of its error, if that is a condition.
+    pub fn condition(&self) -> Option<ConditionKind> {
+        self.error.as_ref()?.condition()
     }
 
     /// Releases its memory and CPUs.

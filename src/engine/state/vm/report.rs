@@ -3,9 +3,8 @@
 use super::{
     EARLY_POWER_OFF_MS, FAILURES_MAX, RETRY_FIRST_MS, RETRY_MAX_MS, STABLE_UPTIME_MS, ServiceStatus, VmTransition,
 };
-use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::volume::location::disk_arrived;
-use crate::{ActualState, DesiredState, EventKind, Power, RestartPolicy, VmDraft, VmReport};
+use crate::{ActualState, DesiredState, EventKind, Power, RestartPolicy, VmDraft, VmError, VmReport};
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 
@@ -68,7 +67,7 @@ impl VmDraft {
             }
             (VmReport::PoweredOff | VmReport::Ended, ActualState::Stopping) => Ok(self.ended()),
             (VmReport::Failed { message, .. }, ActualState::Stopping) => {
-                self.power.error = Some(truncate_message(message, ERROR_BYTES_MAX));
+                self.power.error = Some(VmError::new(message));
                 Ok(self.ended())
             }
             (VmReport::PoweredOff, ActualState::Starting | ActualState::Running | ActualState::Paused) => {
@@ -100,8 +99,11 @@ impl VmDraft {
             // Keep the error that explains a failure.
             (VmReport::Trouble { message }, ActualState::Failed) if message.is_empty() => Ok(VmTransition::Unchanged),
             (VmReport::Trouble { message }, _) => {
-                self.power.error =
-                    Some(truncate_message(message, ERROR_BYTES_MAX)).filter(|message| !message.is_empty());
+                self.power.error = (!message.is_empty()).then(|| VmError::new(message));
+                Ok(VmTransition::Changed(EventKind::trouble(message)))
+            }
+            (VmReport::Condition { kind, message }, _) => {
+                self.power.error = Some(VmError::of_condition(*kind, message));
                 Ok(VmTransition::Changed(EventKind::trouble(message)))
             }
             // The report is a duplicate, or a later event has superseded it.
@@ -151,7 +153,7 @@ impl VmDraft {
         self.power.retries.is_held = false;
         self.power.actual = ActualState::Failed;
         self.power.run.forget_process();
-        self.power.error = Some(truncate_message(message, ERROR_BYTES_MAX));
+        self.power.error = Some(VmError::new(message));
         let is_exhausted = self.power.retries.failures >= FAILURES_MAX;
         let retried = match self.spec.restart {
             RestartPolicy::Never => false,
@@ -160,7 +162,7 @@ impl VmDraft {
         };
         if self.spec.restart == RestartPolicy::OnFailure && may_retry && is_exhausted {
             let message = format!("gave up after {FAILURES_MAX} failures in a row: {message}");
-            self.power.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
+            self.power.error = Some(VmError::new(&message));
         }
         let delay_ms =
             RETRY_FIRST_MS.saturating_mul(1 << self.power.retries.failures.saturating_sub(1).min(16)).min(RETRY_MAX_MS);

@@ -1,9 +1,8 @@
 //! What a restore from a backup does to VMs.
 
 use super::index::VmCounts;
-use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Moment;
-use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, VmDraft, Vms};
+use crate::{ActualState, DesiredState, EventKind, Nodes, Operations, Vm, VmDraft, VmError, Vms};
 use blixard_ipam::Ipam;
 use imbl::{OrdMap, OrdSet};
 use std::sync::Arc;
@@ -70,7 +69,7 @@ fn detach_from_old_node(vm: &mut VmDraft, old_node: Option<&str>) -> EventKind {
         if autostart { ": make sure that it is not running in the old cluster, then start or delete it" } else { "" };
     let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     vm.vacate_node();
-    (vm.power.error, vm.power.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);
+    (vm.power.error, vm.power.placement_reason) = (Some(VmError::new(&message)), None);
     if autostart {
         vm.power.actual = ActualState::Failed;
         vm.power.retries.failures = vm.power.retries.failures.max(1);

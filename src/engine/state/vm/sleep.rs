@@ -14,7 +14,9 @@ use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::volume::snapshot;
 use crate::volume::snapshot::memory::memory_being_saved;
-use crate::{ActualState, DesiredState, EventKind, Feature, HaPolicy, Power, Reply, State, Vm, VmDraft, VmId, VmSpec};
+use crate::{
+    ActualState, DesiredState, EventKind, Feature, HaPolicy, Power, Reply, State, Vm, VmDraft, VmError, VmId, VmSpec,
+};
 use blixard_text::Refusal;
 use std::sync::Arc;
 
@@ -59,7 +61,7 @@ impl Power {
     }
 
     fn record_trouble(&mut self, message: &str) -> VmTransition {
-        let error = truncate_message(message, ERROR_BYTES_MAX);
+        let error = VmError::new(message);
         if self.error.replace(error.clone()) == Some(error) {
             return VmTransition::Unchanged;
         }

@@ -10,9 +10,9 @@ use crate::vm::file_systems::FileSystem;
 use crate::vm::ssh_keys::SshKeyChanges;
 use crate::vm::{LastBoot, Retries, Run, ServiceStatus, VmHealth};
 use crate::{
-    ActualState, Boot, CloudInit, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove, DiskWrite,
-    DiskWriteStatus, History, Migration, NodeId, Operation, Power, RecoveryState, Resume, Snapshot, SnapshotId,
-    VirtualHardware, Vm, VmDevices, VmId, VmSpec, Volume, Work,
+    ActualState, Boot, CloudInit, ConditionKind, Contents, DesiredState, DiskId, DiskImage, DiskJob, DiskMove,
+    DiskWrite, DiskWriteStatus, History, Migration, NodeId, Operation, Power, RecoveryState, Resume, Snapshot,
+    SnapshotId, VirtualHardware, Vm, VmDevices, VmError, VmId, VmSpec, Volume, Work,
 };
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -158,6 +158,8 @@ pub(crate) struct StoredVm {
     recovery: Option<Arc<crate::recovery::RecoveryRecord>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     abandoned: Vec<crate::recovery::AbandonedPeriod>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    condition: Option<ConditionKind>,
 }
 
 impl StoredVm {
@@ -239,7 +241,7 @@ impl From<StoredVm> for Vm {
                     failed_starts: stored.failed_starts,
                 },
                 health: stored.health,
-                error: stored.error,
+                error: stored.error.map(|message| VmError::from_stored(message, stored.condition)),
             },
             boot: Boot {
                 image: stored.boot,
@@ -273,6 +275,7 @@ impl From<Vm> for StoredVm {
     fn from(vm: Vm) -> StoredVm {
         let (operations, unnumbered) = vm.operations.iter().cloned().partition(|operation| operation.id.is_some());
         let unnumbered = VmOperations::new(unnumbered, vm.operations.last);
+        let (error, condition) = vm.power.error.map(VmError::into_stored).unzip();
         StoredVm {
             id: vm.id,
             name: vm.name,
@@ -305,7 +308,8 @@ impl From<Vm> for StoredVm {
             guest_ready: vm.power.run.guest_ready,
             has_qemu_ga: vm.power.run.has_qemu_ga,
             guest_addresses: vm.power.run.guest_addresses,
-            error: vm.power.error,
+            error,
+            condition: condition.flatten(),
             failures: vm.power.retries.failures,
             retry_at_ms: vm.power.retries.due_ms,
             stop_grace_ms: vm.power.run.stop_grace_ms,

@@ -11,7 +11,7 @@ use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::{Moment, Transaction};
 use crate::vm::check_unprotected;
 use crate::{
-    ActualState, EventKind, Node, NodeId, Power, Reply, State, Vm, VmDraft, VmId, VmSpec, VmTransition, Volume,
+    ActualState, EventKind, Node, NodeId, Power, Reply, State, Vm, VmDraft, VmError, VmId, VmSpec, VmTransition, Volume,
 };
 use blixard_text::Refusal;
 use serde::{Deserialize, Serialize};
@@ -256,7 +256,7 @@ impl Power {
     pub(crate) fn volume_is_back(&mut self, how: &str) {
         self.retries.is_held = self.actual == ActualState::Failed;
         let advice = format!("its disk was {how}: make sure that it is not running in another cluster, then start it");
-        self.error = (self.actual == ActualState::Failed).then(|| advice.into());
+        self.error = (self.actual == ActualState::Failed).then(|| VmError::new(&advice));
     }
 }
 

@@ -70,7 +70,10 @@ impl VmActor {
         let Err(error) = remove(&self.shared, self.id.0).await else {
             return self.report(vm.power.generation, VmReport::Removed).await;
         };
-        self.set_error(error.to_string()).await?;
+        match error {
+            RemoveError::Process(error) => self.set_kill_error(error).await?,
+            other => self.set_error(other.to_string()).await?,
+        }
         stop.run_until_cancelled(self.wait_for_host()).await;
         Ok(())
     }
@@ -104,9 +107,9 @@ impl VmActor {
             return Ok(true);
         }
         let mut reported = false;
-        while let Err(message) = kill_processes(&self.shared, self.id.0, process, scope).await {
+        while let Err(error) = kill_processes(&self.shared, self.id.0, process, scope).await {
             reported = true;
-            self.set_error(message).await?;
+            self.set_kill_error(error).await?;
             if stop.run_until_cancelled(self.wait_for_host()).await.is_none() {
                 return Ok(false);
             }

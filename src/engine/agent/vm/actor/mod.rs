@@ -147,6 +147,7 @@ impl VmActor {
                 self.report(vm.power.generation, VmReport::Resumed).await
             }
             VmStep::Report(report) => self.report(vm.power.generation, report).await,
+            VmStep::ReportCondition(condition) => self.set_condition(condition).await,
             VmStep::Remove => self.remove(vm, stop).await,
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
             VmStep::GrowDisk(bytes) => while_connected(instance(), self.grow_disk(bytes, stop)).await,

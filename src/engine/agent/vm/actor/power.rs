@@ -55,8 +55,8 @@ impl VmActor {
             blixard_util::error!(vm = %self.id, ?result,
                 "the hypervisor cannot kill the vm; killing its processes directly");
             let record = instance.record();
-            if let Err(message) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {
-                self.set_error(message).await?;
+            if let Err(error) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {
+                self.set_kill_error(error).await?;
             }
         }
         if let Some(owned) = &mut self.owned {

@@ -3,8 +3,9 @@
 use super::VmActor;
 use super::cleanup::kill_message;
 use crate::vm::decide::exit_report;
+use crate::vm::teardown::KillError;
 use blixard_engine::SHOW_EXIT_DELAY;
-use blixard_engine::condition::{Condition, is_condition};
+use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::VmExit;
 use blixard_engine_state::{Command, Vm, VmReport};
 use blixard_text::{Code, Refusal};
@@ -51,13 +52,25 @@ impl VmActor {
         std::future::pending().await
     }
 
+    /// Makes the condition the VM's `error`, unless it is already.
     pub(super) async fn set_condition(&self, condition: Condition) -> Result<(), String> {
-        self.set_error(condition.to_string()).await
+        let state = self.shared.engine.state();
+        let Some(vm) = state.vms.get(self.id).filter(|vm| !condition.is_shown_by(vm)) else { return Ok(()) };
+        let (generation, report) = (vm.power.generation, condition.report(state.rules()));
+        drop(state);
+        self.report(generation, report).await
+    }
+
+    pub(super) async fn set_kill_error(&self, error: KillError) -> Result<(), String> {
+        match error {
+            KillError::Survivor(condition) => self.set_condition(condition).await,
+            KillError::Scan(error) => self.set_error(error.to_string()).await,
+        }
     }
 
     /// Clears the VM's `error` if it is a condition.
     pub(super) async fn clear_condition(&self) -> Result<(), String> {
-        let has_condition = |vm: &Arc<Vm>| vm.power.error.as_deref().is_some_and(is_condition);
+        let has_condition = |vm: &Arc<Vm>| vm.power.condition().is_some();
         if self.shared.engine.state().vms.get(self.id).is_some_and(has_condition) {
             self.set_error(String::new()).await?;
         }

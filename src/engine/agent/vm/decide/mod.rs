@@ -106,6 +106,8 @@ pub(crate) enum VmStep {
     /// Release the exited process's resources. There is a report only if the VM is still at that generation.
     Release(Option<VmReport>),
     Report(VmReport),
+    /// Make this condition the VM's error.
+    ReportCondition(Condition),
     /// Remove all of the VM's files and resources, then report it.
     Remove,
     /// Fetch the VM's disk from another node, then report it.
@@ -288,10 +290,8 @@ fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
             (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => {
                 VmStep::Pause
             }
-            (_, VcpuState::Blocked(fault), _)
-                if vm.power.error.as_deref() != Some(&Condition::WriteFailed(fault).to_string()) =>
-            {
-                VmStep::Report(VmReport::Trouble { message: Condition::WriteFailed(fault).to_string() })
+            (_, VcpuState::Blocked(fault), _) if vm.power.condition() != Some(Condition::WriteFailed(fault).kind()) => {
+                VmStep::ReportCondition(Condition::WriteFailed(fault))
             }
             (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
             // The guest's I/O would hang until the switch is over.

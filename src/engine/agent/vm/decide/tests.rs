@@ -1,6 +1,7 @@
 //! The order of the steps that compete for one VM.
 
 use super::*;
+use blixard_engine_hypervisor::WriteFault;
 use blixard_engine_state::{Command, ENTRY_FORMAT, Entry, EntryId, Principal, VmId, VmSpec};
 use blixard_util::clock::HybridTime;
 
@@ -78,4 +79,11 @@ fn a_guest_that_a_migration_may_have_stopped_is_resumed_before_its_pause() {
     assert_eq!(vcpu_change(&pausing, 1, running), Some(VcpuChange::ResumeBeforePause));
     assert_eq!(vcpu_change(&pausing, 1, VcpuState::Running), Some(VcpuChange::Pause));
     assert_eq!(vcpu_change(&pausing, 0, running), None);
+}
+
+#[test]
+fn a_refused_write_is_explained_before_the_pause_is_reported() {
+    let running = vm(ActualState::Running, DesiredState::Running);
+    let blocked = LiveProcess { running: VcpuState::Blocked(WriteFault::NoSpace), ..STEADY };
+    assert_eq!(step(&running, blocked), VmStep::ReportCondition(Condition::WriteFailed(WriteFault::NoSpace)));
 }
