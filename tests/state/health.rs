@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, NODE, new_vm, node_up, spec, user};
 use blixard::engine::state::HealthState::{Degraded, Healthy, Unhealthy, Unknown};
-use blixard::engine::state::rules::RULES_MONITORING;
+use blixard::engine::state::rules::{RULES_CALLS, RULES_MONITORING};
 use blixard::engine::state::vm::{HEALTH_RESTARTS_MAX, STABLE_UPTIME_MS, is_left_unhealthy};
 use blixard::engine::state::{
     Command, HealthCheck, HealthState, NodePart, NodeProblem, OnUnhealthy, Principal, Reply, SpecChanges, State,
@@ -115,7 +115,7 @@ fn a_vm_that_keeps_failing_is_left_alone_until_it_recovers_or_a_user_acts() {
 #[test]
 fn a_problem_of_the_network_keeps_its_remedy() {
     let mut cluster = Cluster::new();
-    let problem = |part| NodeProblem { part, state: Degraded, reason: "x".repeat(600).into() };
+    let problem = |part| NodeProblem::new(part, Degraded, &"x".repeat(600));
     let problems = vec![problem(NodePart::Gateway), problem(NodePart::Network)];
     cluster.submit_ok(Principal::Agent, Command::NodeHealth { problems });
     let length = |part| cluster.state.nodes.get(NODE).unwrap().problem(part).unwrap().reason.len();
@@ -123,11 +123,28 @@ fn a_problem_of_the_network_keeps_its_remedy() {
 }
 
 #[test]
+fn a_problem_of_the_shared_storage_is_marked_or_else_known_by_its_wording() {
+    let disk = |reason: &str| NodeProblem::new(NodePart::Disk, Degraded, reason);
+    let marked = || NodeProblem { on_shared_storage: true, ..disk("it is not mounted") };
+    let is_shared = |cluster: &mut Cluster, problem: NodeProblem| {
+        cluster.submit_ok(Principal::Agent, Command::NodeHealth { problems: vec![problem] });
+        cluster.state.nodes.get(NODE).unwrap().problem(NodePart::Disk).unwrap().concerns_shared_storage()
+    };
+    let mut cluster = Cluster::new();
+    assert!(is_shared(&mut cluster, marked()));
+    assert!(!is_shared(&mut cluster, disk("it is not mounted")));
+
+    let mut older = Cluster::under_rules(RULES_CALLS);
+    older.submit_err(Principal::Agent, Command::NodeHealth { problems: vec![marked()] });
+    assert!(is_shared(&mut older, disk("the shared storage /srv is not available: it is not mounted")));
+}
+
+#[test]
 fn a_node_has_the_health_of_its_worst_part_while_it_is_up() {
     let mut cluster = Cluster::new();
     let health = |cluster: &Cluster| cluster.state.node_health(cluster.state.nodes.get(NODE).unwrap());
     let problems = |parts: &[(NodePart, HealthState)]| Command::NodeHealth {
-        problems: parts.iter().map(|&(part, state)| NodeProblem { part, state, reason: "bad".into() }).collect(),
+        problems: parts.iter().map(|&(part, state)| NodeProblem::new(part, state, "bad")).collect(),
     };
     let both = problems(&[(NodePart::Disk, Unhealthy), (NodePart::Clock, Degraded)]);
     assert_eq!(health(&cluster), Healthy);

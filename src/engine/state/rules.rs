@@ -30,7 +30,7 @@ pub const RULES_VOLUME_LIFECYCLE: u8 = 25;
 /// trial restores, and reports of guests' file systems.
 pub const RULES_CALLS: u8 = 26;
 /// Arrays with input or `running-max=`, `retry dependents=yes`, the output of a job's earlier attempts, and the kinds
-/// of VMs' conditions.
+/// of VMs' conditions and of nodes' disk problems.
 pub const RULES_SWEEPS: u8 = 27;
 
 /// The rules in force.
@@ -246,5 +246,7 @@ decisions! {
         keeps_earlier_attempts,
         /// A node reports the kind of a VM's condition beside its message.
         reports_condition_kinds,
+        /// A node reports whether the problem of its part `disk` is that of the shared storage.
+        marks_shared_storage_problems,
     }
 }

@@ -22,10 +22,13 @@ pub(super) fn name(state: &State, number: u64) -> Result<&str, Refusal> {
 
 /// The first problem of a directory. A node reports those of both as its part `disk`.
 fn directory_problem<'s>(state: &'s State, name: &str) -> Option<(&'s Node, &'s str)> {
-    let live = state.nodes.iter().filter(|node| node.is_live());
-    let mut problems = live
-        .filter_map(|node| Some((node, &*node.problems.iter().find(|problem| problem.part == NodePart::Disk)?.reason)));
-    problems.find(|(_, reason)| reason.starts_with("the shared storage") != (name == LOCAL))
+    for node in state.nodes.iter().filter(|node| node.is_live()) {
+        let Some(problem) = node.problem(NodePart::Disk) else { continue };
+        if problem.concerns_shared_storage() == (name != LOCAL) {
+            return Some((node, &*problem.reason));
+        }
+    }
+    None
 }
 
 fn health(state: &State, name: &str) -> HealthState {

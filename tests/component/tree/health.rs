@@ -54,7 +54,7 @@ async fn only_those_who_may_exec_set_and_see_commands() {
 async fn status_sums_up_the_health_of_nodes() {
     let cluster = Cluster::new().await;
     assert!(cluster.read("status").await.contains("\nhealth healthy\nnodes-degraded 0\n"));
-    let problem = NodeProblem { part: NodePart::Memory, state: HealthState::Degraded, reason: "it is low".into() };
+    let problem = NodeProblem::new(NodePart::Memory, HealthState::Degraded, "it is low");
     cluster.report(Command::NodeHealth { problems: vec![problem] }).await;
     assert!(cluster.read("status").await.contains("\nhealth degraded\nnodes-degraded 1\n"));
     assert!(cluster.read("status").await.contains("\nhealth-reason node alpha, memory: it is low\n"));

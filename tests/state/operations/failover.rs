@@ -61,7 +61,7 @@ fn work_for_a_node_that_is_down_is_refused() {
 #[test]
 fn failover_avoids_an_unfit_node_and_tries_each_node_once() {
     let mut cluster = fenced();
-    let problems = vec![NodeProblem { part: NodePart::Disk, state: HealthState::Degraded, reason: "unmounted".into() }];
+    let problems = vec![NodeProblem::new(NodePart::Disk, HealthState::Degraded, "unmounted")];
     submit_from(&mut cluster, GAMMA, Command::NodeHealth { problems }).unwrap();
     expire_lease(&mut cluster, BETA);
     for node in [DELTA, GAMMA] {

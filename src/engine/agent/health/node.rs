@@ -84,7 +84,7 @@ fn has_worse(problems: &[NodeProblem], others: &[NodeProblem]) -> bool {
 fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<NodeProblem> {
     let judge = |part: &NodePart| {
         let (state, reason) = match part {
-            NodePart::Disk => scan_disk(parts).or_else(|| storage.clone()),
+            NodePart::Disk => return disk_problem(parts, storage),
             NodePart::Memory => stats::of_host().ok().and_then(|host| memory(host.available_bytes, host.memory_bytes)),
             NodePart::Clock => {
                 let offset = *parts.clock_offset.borrow();
@@ -101,9 +101,19 @@ fn scan(parts: &NodeParts, options: &HealthOptions, storage: &Finding) -> Vec<No
             NodePart::Gateway => scan_gateway(parts),
             NodePart::Network => scan_network(parts),
         }?;
-        Some(NodeProblem { part: *part, state, reason: reason.into() })
+        Some(NodeProblem::new(*part, state, &reason))
     };
     NodePart::ALL.iter().filter_map(judge).collect()
+}
+
+/// A part has one problem, and that of the data directory matters more than that of the shared storage.
+fn disk_problem(parts: &NodeParts, storage: &Finding) -> Option<NodeProblem> {
+    if let Some((state, reason)) = scan_disk(parts) {
+        return Some(NodeProblem::new(NodePart::Disk, state, &reason));
+    }
+    let (state, reason) = storage.as_ref()?;
+    let on_shared_storage = parts.engine.state().rules().marks_shared_storage_problems();
+    Some(NodeProblem { on_shared_storage, ..NodeProblem::new(NodePart::Disk, *state, reason) })
 }
 
 fn scan_gateway(parts: &NodeParts) -> Finding {
@@ -179,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_a_change_of_state_is_a_difference() {
-        let disk = |state, reason: &str| [NodeProblem { part: NodePart::Disk, state, reason: reason.into() }];
+        let disk = |state, reason: &str| [NodeProblem::new(NodePart::Disk, state, reason)];
         assert!(!has_worse(&disk(Degraded, "a"), &disk(Degraded, "b")));
         assert!(has_worse(&disk(Unhealthy, "a"), &disk(Degraded, "a")) && has_worse(&disk(Degraded, "a"), &[]));
         assert!(!has_worse(&disk(Degraded, "a"), &disk(Unhealthy, "a")) && !has_worse(&[], &disk(Degraded, "a")));

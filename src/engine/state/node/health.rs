@@ -1,11 +1,12 @@
 //! The replicated health of a node: the problems that it last reported. A node without problems reports nothing.
 
-use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING};
+use crate::rules::{RULES_CALLS, RULES_HISTORY, RULES_MONITORING, RULES_SWEEPS};
 use crate::support::keyword_enum::words;
 use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::{EventKind, HealthState, Node, Reply, State};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, older_messages};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -32,12 +33,26 @@ pub struct NodeProblem {
     pub part: NodePart,
     pub state: HealthState,
     pub reason: Arc<str>,
+    /// The part `disk` covers the data directory and the shared storage. Always false under older rules.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub on_shared_storage: bool,
 }
 
 impl NodeProblem {
+    pub fn new(part: NodePart, state: HealthState, reason: &str) -> NodeProblem {
+        NodeProblem { part, state, reason: reason.into(), on_shared_storage: false }
+    }
+
+    /// Whether a problem of the part `disk` is that of the shared storage. A node does not report a problem again when
+    /// the rules rise, so the wording counts under all rules.
+    pub fn concerns_shared_storage(&self) -> bool {
+        self.on_shared_storage || older_messages::is_shared_storage_problem(&self.reason)
+    }
+
     /// The rules that a report of it needs.
     pub fn since(&self) -> u8 {
         match self.part {
+            _ if self.on_shared_storage => RULES_SWEEPS,
             NodePart::History => RULES_HISTORY,
             NodePart::Gateway | NodePart::Network => RULES_CALLS,
             _ => RULES_MONITORING,
