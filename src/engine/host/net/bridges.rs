@@ -15,6 +15,15 @@ use tokio::sync::Mutex;
 /// The remedy for a pool whose network the host already uses.
 pub const USE_ANOTHER_POOL: &str = "create another pool with a different network, and give the VM an 'address' there";
 
+/// The host's own use of a pool's network.
+#[derive(Debug, thiserror::Error)]
+pub enum Clash {
+    #[error("this host is in the pool's network already: '{interface}' has {address}")]
+    Address { interface: String, address: IpNetwork },
+    #[error("this host reaches the pool's network elsewhere, by a route over '{interface}'")]
+    Route { interface: String },
+}
+
 /// The bridges and taps of one node.
 #[derive(Debug)]
 pub struct Bridges {
@@ -128,8 +137,9 @@ pub(super) fn create_bridge(names: &Names, network: &Network) -> Result<u32, Hos
     configure(&format!("ipv4/conf/{bridge}/proxy_arp"), "1", "guests here cannot reach guests on other nodes")?;
     if let Some((gateway, prefix)) = network.gateway {
         let address = IpNetwork::new(gateway, prefix).map_err(|error| HostError(error.to_string()))?;
-        check_addresses(address)?;
-        check_routes(address)?;
+        if let Some(clash) = find_clash(address)? {
+            return Err(HostError(format!("{clash}; {USE_ANOTHER_POOL}")));
+        }
         links::replace_address(index, address)?;
     }
     links::set_up(&bridge, None)?;
@@ -163,30 +173,19 @@ fn foreign_name(index: u32) -> Option<String> {
     links::name_of(index).filter(|name| !name.starts_with(DEVICE_PREFIX))
 }
 
-/// Refuses a network that the host has an address in: the bridge would capture its traffic.
-pub(super) fn check_addresses(gateway: IpNetwork) -> Result<(), HostError> {
-    for (index, other) in links::addresses()? {
-        if (gateway.contains(other.ip()) || other.contains(gateway.ip()))
-            && let Some(name) = foreign_name(index)
+/// Finds an address of the host in the network or a route to it, whose traffic the bridge would capture.
+pub(super) fn find_clash(gateway: IpNetwork) -> Result<Option<Clash>, HostError> {
+    for (index, address) in links::addresses()? {
+        if (gateway.contains(address.ip()) || address.contains(gateway.ip()))
+            && let Some(interface) = foreign_name(index)
         {
-            return Err(HostError(format!(
-                "this host is in the pool's network already: '{name}' has {other}; {USE_ANOTHER_POOL}"
-            )));
+            return Ok(Some(Clash::Address { interface, address }));
         }
     }
-    Ok(())
-}
-
-/// Refuses a network that the host reaches by a route. Narrower routes may lead to guests on other nodes, and wider
-/// ones keep working beside the bridge.
-pub(super) fn check_routes(network: IpNetwork) -> Result<(), HostError> {
+    // Narrower routes may lead to guests on other nodes, and wider ones keep working beside the bridge.
     let foreign = |output: Option<u32>| output.map_or_else(|| Some("no single interface".to_owned()), foreign_name);
-    match links::routes_to(network)?.into_iter().find_map(foreign) {
-        Some(name) => Err(HostError(format!(
-            "this host reaches the pool's network elsewhere, by a route over '{name}'; {USE_ANOTHER_POOL}"
-        ))),
-        None => Ok(()),
-    }
+    let interface = links::routes_to(gateway)?.into_iter().find_map(foreign);
+    Ok(interface.map(|interface| Clash::Route { interface }))
 }
 
 fn prune(names: &Names, pools: &[u64]) -> Result<(), HostError> {

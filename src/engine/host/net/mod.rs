@@ -41,7 +41,7 @@ mod tap;
 mod tap_watch;
 mod topology;
 
-pub use bridges::{Bridges, USE_ANOTHER_POOL};
+pub use bridges::{Bridges, Clash, USE_ANOTHER_POOL};
 pub use conntrack::{Connection, ConnectionState, tcp_connections};
 pub use dnsmasq::SavedServers;
 pub use entrance::{Entrance, Entrances};

@@ -1,7 +1,7 @@
 //! Checks of the host's networking that change nothing.
 
 use super::tap::TUN;
-use super::{blocking, bridges};
+use super::{Clash, blocking, bridges};
 use crate::HostError;
 use crate::command::run;
 use ipnetwork::IpNetwork;
@@ -29,7 +29,7 @@ pub async fn diversion(table: &str) -> Result<(), HostError> {
     run("nft", &["--check", &probe]).await.map(drop)
 }
 
-/// Checks that the host has no address in a pool's network and no route to it. Needs a multi-threaded runtime.
-pub async fn network_is_free(gateway: IpNetwork) -> Result<(), HostError> {
-    blocking(move || bridges::check_addresses(gateway).and_then(|()| bridges::check_routes(gateway))).await
+/// Finds an address of the host in a pool's network, or a route to it. Needs a multi-threaded runtime.
+pub async fn find_clash(gateway: IpNetwork) -> Result<Option<Clash>, HostError> {
+    blocking(move || bridges::find_clash(gateway)).await
 }

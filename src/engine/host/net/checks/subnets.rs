@@ -14,14 +14,9 @@ pub(super) async fn check(needs: &Needs) -> Vec<Finding> {
         let Some(Ok(gateway)) = pool.router().map(|router| IpNetwork::new(router, pool.network.prefix())) else {
             continue;
         };
-        let Err(HostError(message)) = probe::network_is_free(gateway).await else {
-            probed.push((pool, None));
-            continue;
-        };
-        match message.strip_suffix(USE_ANOTHER_POOL) {
-            Some(clash) => probed.push((pool, Some(clash.trim_end_matches([';', ' ']).to_owned()))),
-            // The probe itself has failed.
-            None => return vec![CHECK.skipped(message)],
+        match probe::find_clash(gateway).await {
+            Ok(clash) => probed.push((pool, clash.map(|clash| clash.to_string()))),
+            Err(HostError(message)) => return vec![CHECK.skipped(message)],
         }
     }
     let has_pool_on_bridge = needs.pools.iter().any(|pool| pool.bridge.is_some());
