@@ -20,6 +20,9 @@ pub enum VolumeError {
     NoStorage(String),
     #[error("storage '{name}' is not available: {reason}")]
     PoolUnavailable { name: String, reason: String },
+    /// Ceph's client has given up on the monitors, which it also does if they reject its key.
+    #[error("storage '{name}' is not available: {reason}")]
+    NoMonitor { name: String, reason: String },
     /// The text names the files.
     #[error("{0}")]
     Missing(String),
@@ -57,7 +60,10 @@ impl VolumeError {
             VolumeError::Unfinished(cause) => cause.is_unreachable(),
             other => matches!(
                 other,
-                VolumeError::Unavailable { .. } | VolumeError::PoolUnavailable { .. } | VolumeError::NoStorage(_)
+                VolumeError::Unavailable { .. }
+                    | VolumeError::PoolUnavailable { .. }
+                    | VolumeError::NoMonitor { .. }
+                    | VolumeError::NoStorage(_)
             ),
         }
     }

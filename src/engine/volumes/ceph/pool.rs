@@ -167,7 +167,8 @@ impl Pool {
         } else if has(&["Permission denied", "permission denied", "not permitted", "access denied"]) {
             format!("Ceph rejects the key or the rights of user '{user}': {stderr}")
         } else if has(&["couldn't connect", "error connecting", "of monitors", "no monitors"]) {
-            format!("{NO_CONNECTION} {monitors}: {stderr}")
+            let reason = format!("{NO_CONNECTION} {monitors}: {stderr}");
+            return Some(VolumeError::NoMonitor { name: self.name.clone(), reason });
         } else if has(&["No such", "does not exist"]) {
             return None;
         } else {
@@ -181,19 +182,14 @@ impl Pool {
         // This is a write, and leaves nothing behind.
         let written = self.run_within(PROBE_TIMEOUT, &self.rados(&["rm", "probe"]), &[]).await;
         Some(match written.err()? {
-            VolumeError::PoolUnavailable { reason, .. }
-                if reason.starts_with(NO_CONNECTION) && self.has_aes256k_key().await =>
-            {
+            VolumeError::NoMonitor { .. } if self.has_aes256k_key().await => {
                 format!("{NO_CONNECTION} with a key of the type aes256k, {AES256K_REMEDY}")
             }
             // A wrong key looks like a timeout.
-            VolumeError::PoolUnavailable { reason, .. } if reason.starts_with(NO_CONNECTION) => match self
-                .has_listening_monitor()
-                .await
-            {
-                true => format!("Ceph rejects the key of user '{}', or its monitors have no quorum", self.spec.user),
-                false => reason,
-            },
+            VolumeError::NoMonitor { .. } if self.has_listening_monitor().await => {
+                format!("Ceph rejects the key of user '{}', or its monitors have no quorum", self.spec.user)
+            }
+            VolumeError::NoMonitor { reason, .. } => reason,
             // A full pool blocks its clients.
             _ if self.is_full().await == Some(true) => {
                 format!("pool '{}' is full; add space, or raise its quota", self.spec.pool)
