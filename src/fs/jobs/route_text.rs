@@ -35,10 +35,9 @@ fn normalize_rule(rule: &str) -> Result<String, Refusal> {
     normalized.push_str(rule.get(copied..).unwrap_or_default());
     // The state machine's message would not name the quotes, so parse the rule here too.
     if let Some(hint) = typography::hint_for_words(&words)
-        && let Err(refusal) = Routes::default().replaced(&normalized)
+        && let Err(refusal) = Routes::check_rule(&normalized)
     {
-        let message = refusal.message.strip_prefix("line 1, ").unwrap_or(&refusal.message);
-        return Err(Refusal::new(refusal.code, format!("{hint}: {message}")));
+        return Err(Refusal::new(refusal.code, format!("{hint}: {}", refusal.message)));
     }
     Ok(normalized)
 }

@@ -168,6 +168,14 @@ impl Routes {
         self.rules.is_empty()
     }
 
+    /// Checks one line, given without its newline.
+    ///
+    /// # Errors
+    /// EINVAL, with the column.
+    pub fn check_rule(line: &str) -> Result<(), Refusal> {
+        syntax::parse(line).map(drop)
+    }
+
     /// Replaces all rules, as `>` does. Identical text keeps the version.
     ///
     /// # Errors
