@@ -42,15 +42,29 @@ pub struct ConfigError {
     /// The key, such as `trace.level`; empty if the error concerns no key, as with a syntax error.
     pub key: String,
     pub message: String,
+    /// Set for an unusable default path, whose remedy `blixard doctor` shows apart.
+    pub remedy: Option<&'static str>,
+}
+
+impl ConfigError {
+    pub(super) fn new(source: ConfigSource, key: &str, message: String) -> ConfigError {
+        ConfigError { source, key: key.to_owned(), message, remedy: None }
+    }
+
+    /// The error without its `remedy`.
+    pub fn cause(&self) -> String {
+        let ConfigError { source, key, message, .. } = self;
+        if key.is_empty() { format!("{source}: {message}") } else { format!("{source}: {key}: {message}") }
+    }
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.source)?;
-        if !self.key.is_empty() {
-            write!(f, "{}: ", self.key)?;
+        f.write_str(&self.cause())?;
+        if let Some(remedy) = self.remedy {
+            write!(f, "; {remedy}")?;
         }
-        f.write_str(&self.message)
+        Ok(())
     }
 }
 

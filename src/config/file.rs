@@ -35,7 +35,7 @@ pub(super) fn read_if_exists(path: &Path, errors_out: &mut Vec<ConfigError>) -> 
 
 fn unreadable(path: &Path, named_by: &ConfigSource, reason: &str) -> ConfigError {
     let message = format!("cannot read the configuration file {}: {reason}", path.display());
-    ConfigError { source: named_by.clone(), key: String::new(), message }
+    ConfigError::new(named_by.clone(), "", message)
 }
 
 fn read_open(
@@ -103,7 +103,7 @@ impl SourceFile<'_> {
     }
 
     fn error_at(&self, at: usize, key: &str, message: String) -> ConfigError {
-        ConfigError { source: self.source(at), key: key.to_owned(), message }
+        ConfigError::new(self.source(at), key, message)
     }
 
     fn walk(&self, before: &str, table: &DeTable<'_>, settings: &mut Vec<Setting>, errors_out: &mut Vec<ConfigError>) {

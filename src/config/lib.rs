@@ -244,11 +244,7 @@ impl Config {
         let mut config = Config::defaults();
         for Setting { key, source, values } in settings {
             let wrong = (key.set)(&mut config, &values);
-            errors.extend(wrong.into_iter().map(|(source, message)| ConfigError {
-                source,
-                key: key.name.to_owned(),
-                message,
-            }));
+            errors.extend(wrong.into_iter().map(|(source, message)| ConfigError::new(source, key.name, message)));
             config.sources.insert(key.name, source);
         }
         config.finalize(&mut errors);
@@ -420,7 +416,7 @@ impl Config {
     }
 
     fn error_for(&self, key: &str, message: String) -> ConfigError {
-        ConfigError { source: self.source(key), key: key.to_owned(), message }
+        ConfigError::new(self.source(key), key, message)
     }
 
     fn default_socket(&self) -> PathBuf {
@@ -450,9 +446,7 @@ impl EnvSettings {
         for (variable, value) in variables {
             let Some(variable) = variable.to_str().filter(|v| v.starts_with(VARIABLE_PREFIX)) else { continue };
             let source = ConfigSource::Variable(variable.to_owned());
-            let mut wrong = |message: &str| {
-                errors.push(ConfigError { source: source.clone(), key: String::new(), message: message.to_owned() })
-            };
+            let mut wrong = |message: &str| errors.push(ConfigError::new(source.clone(), "", message.to_owned()));
             let key = KEYS.iter().find(|key| key.variable() == variable);
             match (key, value.to_str()) {
                 (None, _) if variable == FILE_VARIABLE => read.file = Some(value.into()),

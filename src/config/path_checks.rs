@@ -16,8 +16,8 @@ pub(super) fn check(config: &Config, access: AccessFn<'_>) -> Vec<ConfigError> {
     let mut record = |key: &str, result: Result<(), PathError>| {
         if let Err(error) = result {
             let source = config.source(key);
-            let hint = if source == ConfigSource::Default { hint_for(&error) } else { "" };
-            errors.push(ConfigError { key: key.to_owned(), message: format!("{error}{hint}"), source });
+            let remedy = if source == ConfigSource::Default { remedy_for(&error) } else { None };
+            errors.push(ConfigError { source, key: key.to_owned(), message: error.to_string(), remedy });
         }
     };
     record("data", check_writable(&config.data_dir, access));
@@ -49,14 +49,14 @@ enum PathError {
     Other { path: PathBuf, errno: Errno },
 }
 
-/// The hint for an unusable default path.
-fn hint_for(error: &PathError) -> &'static str {
+/// The remedy for an unusable default path.
+fn remedy_for(error: &PathError) -> Option<&'static str> {
     match error {
-        PathError::CannotCreate { .. } | PathError::Denied { .. } => {
-            "; run as root, or use your own directories: --data ~/.local/share/blixard --mount ~/n/blixard --images \
-             ~/.local/share/blixard/images"
-        }
-        PathError::NotADirectory { .. } | PathError::Missing { .. } | PathError::Other { .. } => "",
+        PathError::CannotCreate { .. } | PathError::Denied { .. } => Some(
+            "run as root, or use your own directories: --data ~/.local/share/blixard --mount ~/n/blixard --images \
+             ~/.local/share/blixard/images",
+        ),
+        PathError::NotADirectory { .. } | PathError::Missing { .. } | PathError::Other { .. } => None,
     }
 }
 

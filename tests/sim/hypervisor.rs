@@ -115,6 +115,7 @@ impl Hypervisor for SimHypervisor {
     async fn probe(&self, _run_as: Option<(u32, u32)>) -> Capabilities {
         Capabilities {
             version: "simulated".to_owned(),
+            failure: None,
             accelerator: "simulated".to_owned(),
             warnings: Vec::new(),
             lacks_tpm: true,

@@ -164,6 +164,8 @@ pub fn is_disk_locked(error: &impl ToString) -> bool {
 pub struct Capabilities {
     /// The name and version, such as `QEMU 7.2.22`. Empty if the hypervisor is missing.
     pub version: String,
+    /// Why no VM can run, without the remedy that its warning has.
+    pub failure: Option<String>,
     /// `kvm`, `tcg` or `simulated`.
     pub accelerator: String,
     /// Messages about features that are missing or slow.

@@ -57,10 +57,20 @@ const THREADS: usize = 4;
 /// directory in the mount, and otherwise end with this process.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A part of FUSE that this host lacks.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}; {remedy}")]
+pub struct FuseUnavailable {
+    pub cause: String,
+    pub remedy: String,
+}
+
 /// Why mounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FuseError {
-    /// The mount point is unusable, or the host lacks FUSE.
+    #[error(transparent)]
+    Unavailable(#[from] FuseUnavailable),
+    /// The mount point is unusable.
     #[error("{0}")]
     Setup(String),
     /// The kernel or fusermount3 refused.
@@ -87,8 +97,8 @@ pub struct FuseMount {
     session_ended: CancellationToken,
 }
 
-/// Checks that this host supports FUSE mounts. The error names the missing part and how to get it.
-pub fn check() -> Result<(), FuseError> {
+/// Checks that this host supports FUSE mounts.
+pub fn check() -> Result<(), FuseUnavailable> {
     mountpoint::check_device()?;
     mountpoint::check_fusermount()
 }

@@ -1,6 +1,6 @@
 //! Mount point checks, and cleanup of a stale mount left by a killed server.
 
-use super::FuseError;
+use super::{FuseError, FuseUnavailable};
 use blixard_util::mountinfo;
 use rustix::io::Errno;
 use std::io;
@@ -68,23 +68,25 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
 /// The mount helper.
 const FUSERMOUNT: &str = "/usr/bin/fusermount3";
 
-pub(super) fn check_fusermount() -> Result<(), FuseError> {
+pub(super) fn check_fusermount() -> Result<(), FuseUnavailable> {
     if Path::new(FUSERMOUNT).exists() {
         return Ok(());
     }
-    Err(setup_error(format!("{FUSERMOUNT} is missing: apt-get install fuse3")))
+    Err(FuseUnavailable { cause: format!("{FUSERMOUNT} is missing"), remedy: "apt-get install fuse3".to_owned() })
 }
 
 /// Checks that the FUSE device can be opened, because fusermount3's own error message does not reach the user.
-pub(super) fn check_device() -> Result<(), FuseError> {
+pub(super) fn check_device() -> Result<(), FuseUnavailable> {
     match std::fs::File::options().read(true).write(true).open(DEVICE) {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(setup_error(format!("{DEVICE} is missing: load the kernel module with modprobe fuse")))
-        }
-        Err(error) => Err(setup_error(format!(
-            "cannot open {DEVICE}: {error}; to allow all users, as Debian does: chmod 666 {DEVICE}"
-        ))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(FuseUnavailable {
+            cause: format!("{DEVICE} is missing"),
+            remedy: "load the kernel module with modprobe fuse".to_owned(),
+        }),
+        Err(error) => Err(FuseUnavailable {
+            cause: format!("cannot open {DEVICE}: {error}"),
+            remedy: format!("to allow all users, as Debian does: chmod 666 {DEVICE}"),
+        }),
     }
 }
 

@@ -1,13 +1,15 @@
-//! Observations of the host, without any verdict. An `Err` holds the message of the probe that failed.
+//! Observations of the host, without any verdict. An `Err` is that of the probe that failed.
 
+use blixard_config::ConfigError;
 use blixard_engine_host::net::checks::Finding;
 use blixard_engine_hypervisor::Capabilities;
+use blixard_fs_fuse::FuseUnavailable;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub(super) struct Facts {
     /// The errors about the configured directories.
-    pub(super) path_errors: Vec<String>,
+    pub(super) path_errors: Vec<ConfigError>,
     pub(super) node: NodeState,
     /// It has `hypervisor = "none"`.
     pub(super) is_witness: bool,
@@ -21,7 +23,7 @@ pub(super) struct Facts {
     pub(super) missing_programs: Vec<Program>,
     pub(super) guest_agent: Result<GuestAgent, String>,
     pub(super) tiny: Tiny,
-    pub(super) fuse: Result<(), String>,
+    pub(super) fuse: Result<(), FuseUnavailable>,
     pub(super) ports: Vec<Port>,
     /// Each address in `[ingress]`, and whether the node has it or could bind it.
     pub(super) ingress: Vec<(SocketAddr, std::io::Result<()>)>,

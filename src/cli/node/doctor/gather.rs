@@ -54,7 +54,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
     let run_as = is_root.then_some((GUEST_UID_BASE, GUEST_UID_BASE));
     let sandbox = Sandbox { run_as, inputs: &[], output: None, timeout: PROGRAM_TIMEOUT };
     Facts {
-        path_errors: path_errors.iter().flat_map(|errors| errors.iter()).map(ToString::to_string).collect(),
+        path_errors: path_errors.iter().flat_map(|errors| errors.iter()).cloned().collect(),
         node,
         is_witness: is_witness(config),
         qemu: Qemu::new(QEMU).probe(run_as).await,
@@ -69,7 +69,7 @@ pub(super) async fn gather(config: &Config) -> Facts {
         guest_agent: find_guest_agent(&config.guest_agent_candidates())
             .map(|agent| GuestAgent { is_dynamic: agent.is_dynamic(), path: agent.path }),
         tiny: tiny(&config.images),
-        fuse: blixard_fs_fuse::check().map_err(|error| error.to_string()),
+        fuse: blixard_fs_fuse::check(),
         ports: ports(config, member.as_ref()),
         ingress: ingress(config).await,
         iommu: iommu(),
@@ -215,7 +215,7 @@ async fn privileged(needs: &Needs) -> Privileged {
     Privileged {
         cgroups: CgroupTree::inspect(PROBE_NAME).map(|tree| tree.missing_controllers()).map_err(|error| error.0),
         taps: probe::taps().map_err(|error| error.0),
-        nftables: probe::nftables(PROBE_NAME).await.map_err(|error| error.0),
+        nftables: probe::nftables(PROBE_NAME).await.map_err(|error| error.cause),
         network: checks::run(needs).await,
     }
 }

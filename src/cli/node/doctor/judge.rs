@@ -1,11 +1,13 @@
 //! Turns the observations of a host into findings. Pure.
 
 use super::facts::{Clock, Facts, GuestAgent, Iommu, NodeState, Port, Privileged, Program, Tiny};
+use blixard_config::ConfigError;
 use blixard_engine::storage::blobs;
 use blixard_engine_host::command::package;
 use blixard_engine_host::net::checks::{self, Check, Finding};
 use blixard_engine_hypervisor::Capabilities;
 use blixard_engine_log::DISK_RESERVE_BYTES;
+use blixard_fs_fuse::FuseUnavailable;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -71,18 +73,10 @@ pub(super) fn invalid_config(error: &str) -> Finding {
     Check("config").failure(error, "correct the setting; 'blixard check-config' prints each value with its source")
 }
 
-/// Splits a message of the daemon into its cause and the remedy that follows, if there is one.
-fn split_remedy(message: &str) -> (&str, Option<&str>) {
-    let split = message.find(": apt-get install").or_else(|| message.find("; "));
-    split.map(|at| message.split_at(at)).map_or((message, None), |(cause, remedy)| (cause, remedy.get(2..)))
-}
-
-fn config(path_errors: &[String], node: NodeState) -> Vec<Finding> {
+fn config(path_errors: &[ConfigError], node: NodeState) -> Vec<Finding> {
+    const REMEDY: &str = "create the directory, correct its permissions, or configure another";
     let check = Check("config");
-    let problem = |error: &String| {
-        let (cause, remedy) = split_remedy(error);
-        check.failure(cause, remedy.unwrap_or("create the directory, correct its permissions, or configure another"))
-    };
+    let problem = |error: &ConfigError| check.failure(error.cause(), error.remedy.unwrap_or(REMEDY));
     let summary = match node {
         NodeState::NoCluster => "valid; this host belongs to no cluster yet",
         NodeState::Stopped => "valid; the node is not running",
@@ -96,7 +90,8 @@ fn qemu(found: &Capabilities) -> Finding {
         return Check("qemu").ok(&found.version);
     }
     let remedy = "on an x86-64 host: apt-get install qemu-system-x86; or for a witness, set hypervisor = \"none\"";
-    Check("qemu").failure(split_remedy(&found.warnings.join(", ")).0, remedy)
+    let cause = found.failure.as_deref().unwrap_or_default();
+    Check("qemu").failure(format!("no VM can run here: {cause}"), remedy)
 }
 
 fn kvm(found: &Capabilities, of_node: Option<&str>) -> Finding {
@@ -180,10 +175,10 @@ fn tiny(found: &Tiny) -> Finding {
     }
 }
 
-fn fuse(found: &Result<(), String>) -> Finding {
-    match found.as_ref().map_err(|error| split_remedy(error)) {
+fn fuse(found: &Result<(), FuseUnavailable>) -> Finding {
+    match found {
         Ok(()) => Check("fuse").ok("the tree can be mounted"),
-        Err((cause, remedy)) => Check("fuse").failure(cause, remedy.unwrap_or("modprobe fuse")),
+        Err(FuseUnavailable { cause, remedy }) => Check("fuse").failure(cause, remedy),
     }
 }
 
@@ -302,9 +297,9 @@ fn taps(found: &Result<(), String>) -> Finding {
 }
 
 fn nftables(found: &Result<(), String>) -> Finding {
-    match found.as_ref().map_err(|error| split_remedy(error)) {
+    match found {
         Ok(()) => Check("nftables").ok("bridge filtering and NAT are supported"),
-        Err((cause, _)) => Check("nftables").warning(
+        Err(cause) => Check("nftables").warning(
             format!(
                 "{cause}; guests get no NAT or filtering, and VMs with publish=, allow= or an isolated \
                  pool cannot start"

@@ -91,7 +91,7 @@ impl Firewall {
             Ok(()) => Err(FirewallError::Failed(error)),
             // The probe could not run either, which says nothing about nftables.
             Err(_) if is_out_of_descriptors() => Err(FirewallError::Failed(error)),
-            Err(cause) => Err(FirewallError::Unavailable(cause)),
+            Err(cause) => Err(FirewallError::Unavailable(cause.into())),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::tap::TUN;
 use super::{Clash, blocking, bridges};
 use crate::HostError;
-use crate::command::run;
+use crate::command::{ProgramError, run, try_run};
 use ipnetwork::IpNetwork;
 
 /// Checks that the device for creating taps can be opened.
@@ -12,12 +12,12 @@ pub fn taps() -> Result<(), HostError> {
 }
 
 /// Checks that `nft` and the kernel support the kinds of chain that the tables with this name need.
-pub async fn nftables(table: &str) -> Result<(), HostError> {
+pub async fn nftables(table: &str) -> Result<(), ProgramError> {
     let probe = format!(
         "add table bridge {table}; add chain bridge {table} probe {{ type filter hook prerouting priority 0; }}; \
          add table inet {table}; add chain inet {table} probe {{ type nat hook prerouting priority 0; }}"
     );
-    run("nft", &["--check", &probe]).await.map(drop)
+    try_run("nft", &["--check", &probe]).await.map(drop)
 }
 
 /// Checks for what the diversion to the gateway and the ports of sleeping guests need in addition.

@@ -6,7 +6,7 @@ use super::firmware::missing_firmware;
 use super::kvm::KVM;
 use super::{Accelerator, qmp, setpriv_prefix};
 use crate::Capabilities;
-use blixard_engine_host::command::{package, run};
+use blixard_engine_host::command::{ProgramError, package, try_run};
 use blixard_engine_host::parent_thread;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -44,8 +44,9 @@ pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelera
     let (version, (kvm, accelerator, catalog)) = tokio::join!(usable_version(binary, std::env::consts::ARCH), hardware);
     match version {
         Ok(version) => capabilities.version = version,
-        Err(reason) => {
-            capabilities.warnings.push(format!("no VM can run here: {reason}"));
+        Err(error) => {
+            capabilities.warnings.push(format!("no VM can run here: {error}"));
+            capabilities.failure = Some(error.cause);
             "none".clone_into(&mut capabilities.accelerator);
             return (Accelerator::Tcg, None, capabilities);
         }
@@ -65,13 +66,17 @@ pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelera
 
 /// QEMU's version, if it can run guests on a host of this architecture. A node advertises the host's architecture, so
 /// it must not run guests of another.
-async fn usable_version(binary: &str, host_arch: &str) -> Result<String, String> {
+async fn usable_version(binary: &str, host_arch: &str) -> Result<String, ProgramError> {
     if host_arch != GUEST_ARCH {
-        return Err(format!("guests are {GUEST_ARCH} and this host is {host_arch}; process jobs still run"));
+        let cause = format!("guests are {GUEST_ARCH} and this host is {host_arch}; process jobs still run");
+        return Err(ProgramError::new(cause));
     }
-    match run(binary, &["--version"]).await {
+    match try_run(binary, &["--version"]).await {
         Ok(output) => Ok(version(&String::from_utf8_lossy(&output))),
-        Err(error) => Err(format!("{error} (apt-get install {})", package("qemu-system-x86_64"))),
+        Err(error) => {
+            let remedy = format!("apt-get install {}", package("qemu-system-x86_64"));
+            Err(ProgramError { remedy: Some(remedy), ..error })
+        }
     }
 }
 
@@ -156,7 +161,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_of_another_architecture_runs_no_guests() {
-        let reason = usable_version("qemu-system-x86_64", "aarch64").await.unwrap_err();
+        let reason = usable_version("qemu-system-x86_64", "aarch64").await.unwrap_err().cause;
         assert!(reason.contains("this host is aarch64"), "{reason}");
     }
 

@@ -195,6 +195,7 @@ impl Hypervisor for Simulated {
             lacks_tpm: false,
             lacks_secure_boot: false,
             version: "simulated".to_owned(),
+            failure: None,
             accelerator: "simulated".to_owned(),
             warnings: vec!["VMs are simulated: there are no guests, and no job's command is run".to_owned()],
             memory_bytes: MEMORY_BYTES,
