@@ -3,11 +3,12 @@
 /** The lines of a `status` file, or a row of a list. A key without a value is absent or empty. */
 type Fields = Record<string, string>;
 
-/** One line of an `events` file. `subject` is an object's path. */
+/** One line of an `events` file. `subject` is an object's path, `event` one word, and `message` the rest. */
 interface TreeEvent {
   seq: number;
   time: string;
   subject: string;
+  event: string;
   message: string;
 }
 

@@ -59,8 +59,8 @@ test("fields may be empty or repeated", () => {
 });
 
 test("comments are not events", () => {
-  const event = { seq: 7, time: "T", subject: "vms/1", message: "guest ready" };
-  assert.deepEqual(parseEvents("7 T vms/1 guest ready\n# lost: some\n"), [event]);
+  const event = { seq: 7, time: "T", subject: "vms/1", event: "failed", message: "it has crashed" };
+  assert.deepEqual(parseEvents("7 T vms/1 failed it has crashed\n# lost: some\n"), [event]);
 });
 
 test("sizes are binary", () => {

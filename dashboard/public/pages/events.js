@@ -44,13 +44,12 @@ export function ObjectEvents({ object }) {
 /** @param {TreeEvent[]} events @param {(subject: string) => Child} [subjectView] */
 function eventList(events, subjectView) {
   if (events.length === 0) return el("p.empty.muted", "Events appear here as they happen.");
-  return el("ol.events", events.map(({ time, subject, message }) => {
-    const tone = (subject.startsWith("jobs/") ? jobTone : toneOf)(message.replace(/^health /, "").split(/[ :]/)[0]);
-    const [kind, ...details] = message.split(" ");
+  return el("ol.events", events.map(({ time, subject, event, message }) => {
+    const tone = (subject.startsWith("jobs/") ? jobTone : toneOf)(event);
     return el("li",
       el(`span.dot.${tone}`),
       subjectView && el("span.subject", subjectView(subject)),
-      el("span.message", kind, el("span.muted", ` ${details.join(" ")}`)),
+      el("span.message", event, el("span.muted", ` ${message}`)),
       el("time.muted", { dateTime: time }, shortTime(time)),
     );
   }).reverse());

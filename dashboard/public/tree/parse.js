@@ -44,11 +44,11 @@ export function parseAttributes(text) {
   return collect(words.map(([, name, quoted, bare]) => [name, bare ?? unescape(quoted)]));
 }
 
-/** @param {string} text @returns {TreeEvent[]} */
+/** Parses lines of the form `SEQ TIME OBJECT EVENT [MESSAGE]`. @param {string} text @returns {TreeEvent[]} */
 export function parseEvents(text) {
   return lines(text).filter((line) => !line.startsWith("#")).map((line) => {
-    const [seq, time, subject, ...words] = line.split(" ");
-    return { seq: Number(seq), time, subject, message: words.join(" ") };
+    const [seq, time, subject, event, ...words] = line.split(" ");
+    return { seq: Number(seq), time, subject, event, message: words.join(" ") };
   });
 }
 
