@@ -151,7 +151,7 @@ fn a_vm_that_may_still_run_needs_the_statement_that_the_host_is_off() {
     let fenced = run_on_beta(&mut cluster, with("disk=1M ha=restore max-loss=1h"));
     expire_lease(&mut cluster, BETA);
     let refusal = recover(&mut cluster, RecoveryRequest::default()).unwrap_err();
-    assert!(refusal.code == Code::Busy && refusal.message.contains("host-off=yes"), "{refusal:?}");
+    assert!(refusal.code == Code::Busy && refusal.message.contains("'host-off'"), "{refusal:?}");
     assert!(cluster.state.recovering_to(NodeId(GAMMA)).is_empty());
 
     let vms = vec![VmId(stopped), VmId(fenced)];
@@ -235,7 +235,7 @@ fn a_surviving_disk_needs_a_choice_and_stays_as_it_is() {
     let before = volume(&cluster, "shared");
     assert!(!before.is_local());
     lose_and_recover(&mut cluster);
-    assert_failed(&cluster, 1, "mixed=yes");
+    assert_failed(&cluster, 1, "option 'mixed'");
     recover_with(&mut cluster, Choices { allows_mixed: true, unsaved: None });
     assert_eq!(cluster.expect_vm(1).operations.recovery().unwrap().lost, [None]);
     restore(&mut cluster, 1);
@@ -250,7 +250,7 @@ fn a_volume_without_backups_needs_a_choice() {
     let no_backup = VolumeChanges { backup: Some(false), ..VolumeChanges::default() };
     add_volume(&mut cluster, "cache", no_backup);
     lose_and_recover(&mut cluster);
-    assert_failed(&cluster, 1, "volume 'cache'; choose unsaved=");
+    assert_failed(&cluster, 1, "volume 'cache'; set the option 'unsaved'");
     let [emptied, detached] = [Unsaved::Empty, Unsaved::Detach].map(|unsaved| {
         let mut cluster = cluster.clone();
         recover_with(&mut cluster, Choices { allows_mixed: false, unsaved: Some(unsaved) });

@@ -18,7 +18,7 @@ db ...stranded ...no ...db@...Z ...often ...-
 proxy ...stranded ...no ...proxy@...Z ...often ...--unsaved
 grown ...stranded ...no ...grown@...Z ...often ...--unsaved
 grown: volume 'late' is not in that backup
-proxy: ...no backup has volume 'cache'...--unsaved=empty...
+proxy: ...no backup has volume 'cache'...the option 'unsaved' to 'empty'...
 these detached volumes stay on gamma: spare
 
 # Both disks of db come from the older backup, because the newer one lacks a chunk of its volume.

@@ -1,6 +1,6 @@
 //! Waits until each VM of a recovery runs or has failed, and reports that.
 
-use super::survey::{label, with_flags};
+use super::survey::label;
 use blixard_client::view::{self, DesiredState, RecoveryState, VmState};
 use blixard_client::{Cluster, Error, Vm};
 use blixard_command::failure::Failure;
@@ -105,7 +105,7 @@ fn describe_recovered(vm: &view::Vm) -> String {
 /// Completes a sentence that starts with the VM's name.
 fn problem(vm: &view::Vm) -> Option<String> {
     let reason = |reasons: [&Option<String>; 2]| {
-        reasons.into_iter().flatten().next().map_or("see its status".to_owned(), |reason| with_flags(reason))
+        reasons.into_iter().flatten().next().map_or("see its status", String::as_str).to_owned()
     };
     match vm.recovery {
         Some(RecoveryState::Done) if !should_run(vm) => None,

@@ -77,16 +77,11 @@ fn table(vms: &[&Recovery]) -> String {
 
 fn notes(record: &Recovery) -> Vec<String> {
     let texts = record.choice.iter().chain(&record.obstacle).chain(&record.warnings);
-    let mut notes = Vec::from_iter(texts.map(|note| with_flags(note)));
+    let mut notes = Vec::from_iter(texts.cloned());
     match record.lost_snapshots {
         0 => {}
         1 => notes.push("it loses its snapshot, because backups have none".to_owned()),
         count => notes.push(format!("it loses its {count} snapshots, because backups have none")),
     }
     notes
-}
-
-/// The cluster's messages name the attributes of the verb, and this command has flags for them.
-pub(super) fn with_flags(message: &str) -> String {
-    message.replace("host-off=yes", "--host-off").replace("mixed=yes", "--mixed").replace("unsaved=", "--unsaved=")
 }

@@ -31,7 +31,7 @@ pub(crate) fn recover(tx: &mut Transaction<'_>, id: NodeId, request: &RecoveryRe
     if !unfenced.is_empty() && !request.host_is_off {
         return Err(Refusal::busy(format!(
             "node '{}' is busy: these VMs have no fence, and may still be running there: {}; make sure that the host \
-             is off, then add host-off=yes",
+             is off, then confirm that with the option 'host-off'",
             node.name,
             unfenced.join(", ")
         )));

@@ -114,7 +114,7 @@ impl State {
         let mut questions = Vec::new();
         if !surviving.is_empty() && !choices.allows_mixed {
             questions.push(format!(
-                "{} survived, and would be newer than its restored disks; accept that with mixed=yes",
+                "{} survived, and would be newer than its restored disks; accept that with the option 'mixed'",
                 surviving.join(" and ")
             ));
         }
@@ -128,7 +128,8 @@ impl State {
     }
 }
 
-pub(super) const CHOOSE_UNSAVED: &str = "choose unsaved=empty or unsaved=detach";
+/// The messages of a recovery name an option without its syntax, which differs between the verb and the command.
+pub(super) const CHOOSE_UNSAVED: &str = "set the option 'unsaved' to 'empty' or 'detach'";
 
 impl Node {
     /// When its lease was declared expired, in cluster time. If its history is too short for that, a later time.
