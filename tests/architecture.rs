@@ -1,5 +1,5 @@
 //! Enforces what the crate boundaries cannot, by reading the sources: the layers within a crate, purity, no import
-//! cycles, where unsafe code and spawning may be, and the width of comments.
+//! cycles, where unsafe code and spawning may be, the width of comments, and a test in CI for each page of the manual.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
@@ -332,6 +332,54 @@ fn task_kinds_have_unique_names() {
         }
     }
     assert!(names.contains("qmp"), "{names:?}");
+}
+
+#[test]
+fn every_reference_page_has_a_test_in_ci() {
+    let table = section_of("docs/internals/testing.md", "Each page's test");
+    let rows = Vec::from_iter(table.lines().filter(|line| line.starts_with("| [")));
+    let pages_with_rows = BTreeSet::from_iter(rows.iter().copied().flat_map(linked_pages));
+    let subjects = section_of("docs/README.md", "Reference");
+    assert_eq!(pages_with_rows, BTreeSet::from_iter(linked_pages(&subjects)), "give each page a row in testing.md");
+
+    let mut tests_in_ci = BTreeSet::new();
+    for source in sources("tests/system") {
+        if !source.module().split("::").any(|module| module == "soak") {
+            collect_tests_outside_soak(&syn::parse_file(&source.text).unwrap().items, &mut tests_in_ci);
+        }
+    }
+    for row in rows {
+        let cell = row.split('|').nth(2).unwrap();
+        for name in cell.split(',').map(|name| name.trim().trim_matches('`')) {
+            assert!(tests_in_ci.contains(name), "'{name}' is no system test outside a `soak` module: {row}");
+        }
+    }
+}
+
+/// The text below a second-level heading of a page.
+fn section_of(page: &str, heading: &str) -> String {
+    let text = std::fs::read_to_string(root().join(page)).unwrap();
+    let (_, rest) = text.split_once(&format!("\n## {heading}\n")).unwrap();
+    rest.split("\n## ").next().unwrap().to_owned()
+}
+
+/// The targets of the Markdown links, without a leading `../`.
+fn linked_pages(text: &str) -> Vec<&str> {
+    text.split("](").skip(1).map(|rest| rest.split_once(')').unwrap().0.trim_start_matches("../")).collect()
+}
+
+fn collect_tests_outside_soak(items: &[syn::Item], names: &mut BTreeSet<String>) {
+    for item in items {
+        match item {
+            syn::Item::Fn(function) if is_test(&function.attrs) => {
+                names.insert(function.sig.ident.to_string());
+            }
+            syn::Item::Mod(syn::ItemMod { ident, content: Some((_, inner)), .. }) if ident != "soak" => {
+                collect_tests_outside_soak(inner, names);
+            }
+            _ => {}
+        }
+    }
 }
 
 fn report(violations: impl IntoIterator<Item = String>) {
