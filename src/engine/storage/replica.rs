@@ -13,6 +13,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 /// The first bytes of a snapshot. The digit is the format version.
 const SNAPSHOT_MAGIC: &[u8; 8] = b"blxsnap4";
 const SNAPSHOT_MAGIC_OF_ANY_VERSION: &[u8] = b"blxsnap";
+/// For how many records after a refusal another one is expected. Refusals come in runs, as when a client retries.
+const REFUSAL_RUN_RECORDS: u64 = 256;
 
 /// The state after `seq` records, with the running hashes up to that point.
 #[derive(Debug, Clone)]
@@ -25,6 +27,8 @@ pub(crate) struct Replica {
     /// A running hash over the records and the decision on each; see [`encode_decision`]. Replicas with the same digest
     /// have made the same decisions.
     pub(crate) digest: ChainHash,
+    /// Until `seq` reaches this, another refusal is likely. That affects only the speed of applying records.
+    expects_refusal_before: u64,
 }
 
 /// Why a replica cannot apply the log. Each variant holds the error message.
@@ -100,7 +104,7 @@ pub(crate) fn consistency_checksum(seq: u64, digest: &ChainHash) -> ConsistencyC
 /// state, because the new log shares no records with any other.
 pub fn first_snapshot(state: &State) -> (Snapshot, ChainHash) {
     let chain = hash([&state.encode()]);
-    let replica = Replica { state: Arc::new(state.clone()), seq: state.seq(), chain, digest: chain };
+    let replica = Replica::at(state.clone(), state.seq(), chain, chain);
     (replica.snapshot(), chain)
 }
 
@@ -123,7 +127,11 @@ pub(crate) struct AppliedRecord {
 impl Replica {
     /// The replica before the first record.
     pub(crate) fn new() -> Self {
-        Replica { state: Arc::new(State::new()), seq: 0, chain: ChainHash::default(), digest: ChainHash::default() }
+        Replica::at(State::new(), 0, ChainHash::default(), ChainHash::default())
+    }
+
+    fn at(state: State, seq: u64, chain: ChainHash, digest: ChainHash) -> Self {
+        Replica { state: Arc::new(state), seq, chain, digest, expects_refusal_before: 0 }
     }
 
     /// Applies the next records. Fails on an entry that is unreadable or has a format above `newest_format`; entries
@@ -133,14 +141,20 @@ impl Replica {
         records: &[Record],
         newest_format: u8,
     ) -> Result<Vec<AppliedRecord>, ReplayError> {
-        let steps = match records {
-            [_one] => self.apply_each(records, newest_format),
-            _ => self.apply_in_place(records, newest_format),
-        }?;
+        // A refusal undoes all the work in place before it, which costs more than a copy of the state per record.
+        let steps = if records.len() == 1 || self.expects_refusal() {
+            self.apply_each(records, newest_format)?
+        } else {
+            self.apply_in_place(records, newest_format)?
+        };
         // The entry that raises the rules has an old format, but the decisions after it need the new release.
         let supported = self.state.check_rules_upto(newest_format);
         supported.map_err(|error| ReplayError::new(error, format_args!("the log up to entry {}", self.seq)))?;
         Ok(steps)
+    }
+
+    fn expects_refusal(&self) -> bool {
+        self.seq < self.expects_refusal_before
     }
 
     fn apply_in_place(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<AppliedRecord>, ReplayError> {
@@ -162,7 +176,7 @@ impl Replica {
     }
 
     /// Applies each record to its own copy of the state, so that it can be rolled back. Used for a single record, and
-    /// for a batch in which an entry is refused.
+    /// for a batch in which an entry is refused or is likely to be.
     fn apply_each(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<AppliedRecord>, ReplayError> {
         let mut scratch = Vec::new();
         let apply_one = |record: &Record| {
@@ -194,6 +208,9 @@ impl Replica {
         bytes: &mut Vec<u8>,
     ) -> Result<AppliedRecord, ReplayError> {
         self.seq = record.seq;
+        if outcome.is_err() && !is_duplicate {
+            self.expects_refusal_before = self.seq.saturating_add(REFUSAL_RUN_RECORDS);
+        }
         self.chain = hash([&self.chain, &record.bytes]);
         encode_decision(&outcome, &events, bytes).map_err(ReplayError::Damaged)?;
         self.digest = hash([&self.digest, &self.chain, bytes]);
@@ -228,7 +245,7 @@ impl Replica {
     pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, ReplayError> {
         let (chain, digest, state) = split_snapshot(snapshot)?;
         let state = State::decode(state).map_err(|error| unreadable_snapshot(snapshot, error))?;
-        Ok(Replica { state: Arc::new(state), seq: snapshot.seq, chain, digest })
+        Ok(Replica::at(state, snapshot.seq, chain, digest))
     }
 }
 
@@ -330,6 +347,9 @@ mod tests {
             vec![user("d")],
             vec![user("d")],
             vec![user("e")],
+            // This batch follows a refusal, and has another.
+            vec![user("f"), user("a")],
+            vec![user("f")],
         ];
         let records: Vec<Record> = (1..)
             .zip(all)
@@ -341,7 +361,8 @@ mod tests {
             })
             .collect();
         let (mut batched, mut each) = (Replica::new(), Replica::new());
-        for up_to in [3, 7] {
+        for (up_to, expects_refusal) in [(3, false), (7, false), (9, true)] {
+            assert_eq!(batched.expects_refusal(), expects_refusal);
             let new = &records[usize::try_from(batched.seq).unwrap()..up_to];
             let done = batched.apply_records(new, ENTRY_FORMAT).unwrap();
             assert!(new.iter().zip(done).all(|(record, done)| {
@@ -352,7 +373,9 @@ mod tests {
             }));
             assert_eq!(batched.state, each.state);
         }
-        assert_eq!(batched.state.users.iter().count(), 6, "root and a to e");
+        assert_eq!(batched.state.users.iter().count(), 7, "root and a to f");
+        batched.seq += REFUSAL_RUN_RECORDS;
+        assert!(!batched.expects_refusal(), "a run of refusals ends");
     }
 
     #[test]
