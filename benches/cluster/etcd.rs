@@ -325,6 +325,7 @@ impl Client for EtcdClient {
     async fn operate(&mut self) -> Result<(), String> {
         match self.task {
             Task::Write => self.connection.call("KV/Put", self.put.clone()).await.map(drop),
+            Task::WriteWithRefusals => Err("etcd has no such task".to_owned()),
             // A range is linearizable unless `serializable` is set.
             Task::Read => {
                 let response = self.connection.call("KV/Range", self.range.clone()).await?;

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 pub const CLIENTS_PER_CONNECTION: usize = 16;
+pub const WRITES_PER_REFUSAL: usize = 10;
 /// Excludes one-time costs from the measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
 
@@ -16,6 +17,8 @@ const WARM_UP: Duration = Duration::from_millis(300);
 pub enum Task {
     /// A write that returns once it is committed.
     Write,
+    /// Like `Write`, but the state machine refuses one write in [`WRITES_PER_REFUSAL`]. Only Blixard has this task.
+    WriteWithRefusals,
     /// A linearizable read of about 200 bytes.
     Read,
 }

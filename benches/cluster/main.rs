@@ -11,9 +11,9 @@
 //!
 //! Each `--beside` adds a cluster of another `blixard` binary to the rounds of commits and reads.
 //!
-//! WORD is commits, reads, tofu, gaps or rest. Use the ratios, not the absolute numbers: the host is shared and noisy,
-//! and also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use plain
-//! HTTP, or TLS with `--tls`.
+//! WORD is commits, reads, refusals, tofu, gaps or rest. Use the ratios, not the absolute numbers: the host is shared
+//! and noisy, and also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use
+//! plain HTTP, or TLS with `--tls`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod etcd;
@@ -31,7 +31,7 @@ mod usage;
 
 use etcd::Etcd;
 use lab::{Lab, NAMES};
-use load::{Contender, Stats, Task, measure};
+use load::{Contender, Stats, Task, WRITES_PER_REFUSAL, measure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 use tree::BlixardCluster;
@@ -155,7 +155,9 @@ fn compare(
     let through = if through_leader { "leader" } else { "follower" };
     let (label, verdict) = match (task, clients) {
         (Task::Write, 1) => ("commits", format!("p50 {:.2}, at most 1.2", ratio(&ours, &theirs, |f| f.quantile(0.5)))),
-        (Task::Write, _) => ("commits", format!("ops {:.2}, at least 2.5", ratio(&ours, &theirs, Stats::rate))),
+        (Task::Write | Task::WriteWithRefusals, _) => {
+            ("commits", format!("ops {:.2}, at least 2.5", ratio(&ours, &theirs, Stats::rate)))
+        }
         (Task::Read, _) => ("reads", format!("ops {:.2}, at least 1", ratio(&ours, &theirs, Stats::rate))),
     };
     println!("{label:<8} through {through:<9} {clients:>4}  {}  {}   {verdict}", ours.columns(), theirs.columns());
@@ -188,6 +190,25 @@ fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
         for Beside { program, lab, tree } in &beside {
             profile::print(program, lab, tree, WRITERS[2]);
         }
+    }
+}
+
+/// Compares this build's writes through the leader with and without refusals among them. A refused write counts as an
+/// operation.
+fn refusals(options: &Options, lab: &Lab, tree: &BlixardCluster) {
+    println!("\none refused write in {WRITES_PER_REFUSAL}, then none");
+    for &clients in options.clients.as_deref().unwrap_or(&WRITERS[1..]) {
+        let run = |task| {
+            let at = tree.leader();
+            measure(tree, &lab.namespace(at), at, task, clients, options.seconds)
+        };
+        let (mut mixed, mut plain) = (Rounds(Vec::new()), Rounds(Vec::new()));
+        for _ in 0..options.rounds {
+            mixed.0.push(run(Task::WriteWithRefusals));
+            plain.0.push(run(Task::Write));
+        }
+        let verdict = format!("ops {:.2}, at least 0.9", ratio(&mixed, &plain, Stats::rate));
+        println!("{:<26} {clients:>4}  {}  {}   {verdict}", "writes through leader", mixed.columns(), plain.columns());
     }
 }
 
@@ -295,6 +316,9 @@ fn main() {
     };
     if options.includes("commits") || options.includes("reads") {
         throughput(&options, &lab, (&tree, &etcd));
+    }
+    if options.includes("refusals") {
+        refusals(&options, &lab, &tree);
     }
     if options.includes("gaps") {
         failover(&options, &lab, &mut tree, &mut etcd);

@@ -1,7 +1,7 @@
 //! The Blixard contender: three nodes, and clients that read and write the tree over 9P on loopback.
 
 use crate::lab::{self, Lab, Node};
-use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task};
+use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task, WRITES_PER_REFUSAL};
 use blixard::engine::state::{
     Command, Conditions, ConstraintChanges, Entry, EntryId, NodeId, Principal, SpecChanges, VmId, VmVerb,
 };
@@ -70,6 +70,11 @@ impl BlixardCluster {
 /// an etcd value, the data is stored with its object and is not indexed.
 fn changes(vm: usize) -> [Bytes; 2] {
     ["a", "b"].map(|letter| Bytes::from(format!("set labels={} cpus=2\n", labels(letter, vm).join(","))))
+}
+
+/// A command that passes the parser and is committed. Every node then refuses it, because `tiny` is a kernel image.
+fn refused_change(vm: usize) -> Bytes {
+    Bytes::from(format!("set labels={} firmware=uefi\n", labels("c", vm).join(",")))
 }
 
 /// Three labels of maximum length.
@@ -213,23 +218,37 @@ pub struct TreeClient {
     task: Task,
     texts: [Bytes; 2],
     turn: usize,
+    refused_text: Bytes,
+    /// Counts its writes. It starts at the VM's number, so that the writers' refusals do not coincide.
+    writes: usize,
 }
 
 impl TreeClient {
     async fn open(link: Rc<NinepConnection>, base: u16, vm: usize, task: Task) -> Result<TreeClient, String> {
         let id = vm.to_string();
         let (file, flags) = match task {
-            Task::Write => ("ctl", linux::open::WRITE_ONLY),
+            Task::Write | Task::WriteWithRefusals => ("ctl", linux::open::WRITE_ONLY),
             Task::Read => ("status", linux::open::READ_ONLY),
         };
         link.open(base, base.into(), &["vms", &id, file], flags).await?;
-        Ok(TreeClient { link, base, task, texts: changes(vm), turn: 0 })
+        Ok(TreeClient { link, base, task, texts: changes(vm), turn: 0, refused_text: refused_change(vm), writes: vm })
     }
 
     async fn write(&mut self) -> Result<(), String> {
         self.turn = 1 - self.turn;
         let data = Data(&self.texts[self.turn]);
         self.link.call(self.base, &Request::Write { fid: self.base.into(), offset: 0, data }).await
+    }
+
+    async fn write_with_refusals(&mut self) -> Result<(), String> {
+        self.writes += 1;
+        if !self.writes.is_multiple_of(WRITES_PER_REFUSAL) {
+            return self.write().await;
+        }
+        let request = Request::Write { fid: self.base.into(), offset: 0, data: Data(&self.refused_text) };
+        let response = self.link.post(self.base, &request);
+        let (kind, _body) = response.await.map_err(|_| "the connection was closed".to_owned())?;
+        if kind == request.kind() + 1 { Err("an invalid write was accepted".to_owned()) } else { Ok(()) }
     }
 
     /// Reads the barrier and then the file, as `blixard cat --sync` does: the walk, open and read of `sync` are
@@ -258,6 +277,7 @@ impl Client for TreeClient {
     async fn operate(&mut self) -> Result<(), String> {
         match self.task {
             Task::Write => self.write().await,
+            Task::WriteWithRefusals => self.write_with_refusals().await,
             Task::Read => self.read().await,
         }
     }
