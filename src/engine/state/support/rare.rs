@@ -39,7 +39,8 @@ impl<T: SharedDefault> DerefMut for Rare<T> {
 
 impl<T: SharedDefault + PartialEq> PartialEq for Rare<T> {
     fn eq(&self, other: &Rare<T>) -> bool {
-        **self == **other
+        let are_both_default = self.0.is_none() && other.0.is_none();
+        are_both_default || **self == **other
     }
 }
 

@@ -132,6 +132,10 @@ impl SpecChanges {
 
     /// `ATTR+` if the attribute's items are added.
     pub(super) fn key_of(&self, attribute: &'static str) -> &'static str {
+        // The audit trail asks this for every attribute of every `set`, and few of those edit a list.
+        if self.list_edits.is_empty() {
+            return attribute;
+        }
         let edited = LISTS.iter().find(|list| list.attribute == attribute && self.edits_list(attribute));
         edited.map_or(attribute, |list| list.adding_key)
     }
