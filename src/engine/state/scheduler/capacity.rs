@@ -105,18 +105,18 @@ fn quota_freed(tx: &mut Transaction<'_>, owner: &str) {
 
 /// Releases the VM's old resource allocation and records the new one.
 fn update_vm_allocation(tx: &mut Transaction<'_>, old: Option<&Vm>, new: Option<&Vm>) {
-    let holds = |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(allocations).collect() };
-    let (before, now) = (holds(old), holds(new));
-    if before == now {
+    let before = || old.into_iter().flat_map(allocations);
+    let now = || new.into_iter().flat_map(allocations);
+    if before().eq(now()) {
         return;
     }
-    for (node, allocated) in &before {
-        tx.state.scheduler.adjust_allocation(*node, |sum| sum.minus(*allocated));
+    for (node, allocated) in before() {
+        tx.state.scheduler.adjust_allocation(node, |sum| sum.minus(allocated));
     }
-    for (node, allocated) in &now {
-        tx.state.scheduler.adjust_allocation(*node, |sum| sum.plus(*allocated));
+    for (node, allocated) in now() {
+        tx.state.scheduler.adjust_allocation(node, |sum| sum.plus(allocated));
     }
-    if !before.is_empty() {
+    if before().next().is_some() {
         capacity_freed(tx);
     }
 }
