@@ -30,8 +30,10 @@ impl Agent {
     pub async fn serve_guest_trees(&self, serve: Serve<'_>) -> Result<(), String> {
         let shared = &*self.0;
         let vms = |state: &State| {
-            let ready =
-                state.vms.on_node(shared.options.node).filter(|vm| vm.spec.tree.is_some() && vm.power.run.guest_ready);
+            let ready = state
+                .vms
+                .attended_on(shared.options.node)
+                .filter(|vm| vm.spec.tree.is_some() && vm.power.run.guest_ready);
             ready.map(|vm| VmRun { id: vm.id, generation: vm.power.generation, has_tree: vm.spec.has_tree() }).collect()
         };
         let jobs = |state: &State| {

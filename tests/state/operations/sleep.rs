@@ -44,6 +44,22 @@ fn its_use_is_shown_only_while_it_is_awake_and_changes_no_version() {
     assert_eq!(kept_awake_by(cluster.expect_vm(1)), None);
 }
 
+#[test]
+fn a_node_attends_only_to_the_vms_that_may_sleep() {
+    let is_attended = |cluster: &Cluster| {
+        let node = cluster.expect_vm(1).power.node.unwrap();
+        cluster.state.vms.attended_on(node).any(|vm| vm.id == VmId(1))
+    };
+    assert!(is_attended(&ready(true)), "it has idle=");
+
+    let mut cluster = running();
+    assert!(!is_attended(&cluster));
+    assert!(run(&mut cluster, 1, VmVerb::Suspend));
+    assert!(is_attended(&cluster), "it has suspended memory");
+    assert!(run(&mut cluster, 1, VmVerb::Start));
+    assert!(!is_attended(&cluster), "it has resumed");
+}
+
 proptest! {
     #[test]
     fn it_follows_the_model(actions in prop::collection::vec(0..10_u8, 1..20)) {

@@ -50,7 +50,7 @@ pub(crate) async fn install(
 /// Serves the programs that no exec or entry point starts, and follows changes of `hosts=`.
 pub(crate) async fn follow(shared: &AgentShared) -> Result<(), String> {
     let runs = |state: &State| {
-        let with_secrets = state.vms.on_node(shared.options.node).filter(|vm| !vm.spec.service.secrets.is_empty());
+        let with_secrets = state.vms.attended_on(shared.options.node).filter(|vm| !vm.spec.service.secrets.is_empty());
         let ready = with_secrets.filter(|vm| {
             vm.power.actual == ActualState::Running && vm.power.run.guest_ready && !vm.power.is_preparing_service()
         });

@@ -29,14 +29,14 @@ impl Agent {
         let connections = HostConnections::default();
         let runs = |state: &State| {
             let key = |vm: &Arc<Vm>| Some((vm.id, vm.power.generation, vm.spec.serving.sleeps_after_ms()?));
-            state.vms.on_node(node).filter_map(key).collect()
+            state.vms.attended_on(node).filter_map(key).collect()
         };
         let watch_run = |(vm, _generation, idle_ms)| idle::watch(shared, &connections, vm, idle_ms);
         let with_jobs = |state: &State| {
             state.vms.on_node(node).map(|vm| vm.id).filter(|vm| state.jobs.count_for_vm(*vm) > 0).collect()
         };
         let with_ports = |state: &State| {
-            Vec::from_iter(state.vms.on_node(node).any(|vm| may_sleep(vm) && vm.spec.publishes_tcp()).then_some(()))
+            Vec::from_iter(state.vms.attended_on(node).any(|vm| may_sleep(vm) && vm.spec.publishes_tcp()).then_some(()))
         };
         let depended_on = |state: &State| named_in_after(state, node);
         let hold_for_job = |vm| hold_awake(shared, vm, ClientKind::Job);
@@ -58,7 +58,7 @@ fn may_sleep(vm: &Vm) -> bool {
 /// The VMs of this node that an active VM needs, each with the first that does. Traffic between guests would not wake
 /// them.
 fn named_in_after(state: &State, node: NodeId) -> Vec<(VmId, VmId)> {
-    if !state.vms.on_node(node).any(|vm| may_sleep(vm)) {
+    if !state.vms.attended_on(node).any(|vm| may_sleep(vm)) {
         return Vec::new();
     }
     let mut needed = BTreeMap::new();

@@ -118,6 +118,7 @@ pub(super) struct VmCounts {
     pub(super) by_host: OrdMap<String, VmId>,
     pub(super) by_hostdev: OrdSet<(String, VmId)>,
     pub(super) with_temporary_snapshot: OrdSet<VmId>,
+    pub(super) attended: OrdSet<(NodeId, VmId)>,
     pub(super) migrating: OrdSet<VmId>,
     pub(super) missing: OrdSet<VmId>,
     pub(super) expiring: OrdSet<(u64, VmId)>,
@@ -148,6 +149,7 @@ impl VmCounts {
         if changed.power || changed.spec {
             self.by_health.update(old.and_then(Vm::health), new.and_then(Vm::health));
             self.index_hosts(old, new);
+            update_index(&mut self.attended, old.and_then(attended_key), new.and_then(attended_key));
         }
         if changed.power || changed.operations {
             let source = |vm: &Vm| vm.clone_source().map(|(source, _)| source);
@@ -202,6 +204,14 @@ impl VmCounts {
             self.by_mac.update(None, Some(mac));
         }
     }
+}
+
+/// Its key in the index of [`Vms::attended_on`].
+fn attended_key(vm: &Vm) -> Option<(NodeId, VmId)> {
+    let node = vm.power.node?;
+    let may_sleep = vm.spec.serving.sleeps_after_ms().is_some() || vm.power.has_suspended_memory();
+    let is_attended = may_sleep || vm.spec.tree.is_some() || !vm.spec.service.secrets.is_empty();
+    is_attended.then_some((node, vm.id))
 }
 
 fn has_temporary_snapshot(vm: &Vm) -> bool {

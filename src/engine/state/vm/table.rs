@@ -102,6 +102,13 @@ impl Vms {
         placed.filter_map(|(_, vm)| self.all.get(vm))
     }
 
+    /// The VMs on a node that have `idle=`, suspended memory, `tree=` or secrets. The agent looks for these after every
+    /// change of any VM, and most VMs have none of them.
+    pub fn attended_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        let attended = self.counts.attended.range((node, VmId(0))..=(node, VmId(u64::MAX)));
+        attended.filter_map(|(_, vm)| self.all.get(vm))
+    }
+
     /// The VMs that are migrating to a node, in id order.
     pub fn migrating_to(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
         self.migrating().filter(move |vm| vm.operations.migration_target() == Some(node))
