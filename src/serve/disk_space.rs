@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The interval for polling free space. File systems send no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest interval between refills. Each wakes a blocking thread, and nearly all find the reserve full.
+const REFILL_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Waits until the data directory has enough free space for the log. Call it before writing anything.
 pub(super) async fn wait_for_space(data_dir: &Path) {
@@ -34,19 +36,39 @@ pub(super) async fn watch(
     exit_reason: Arc<OnceLock<NodeExitReason>>,
     stop: CancellationToken,
 ) -> Result<(), String> {
+    let checked = async {
+        match &store {
+            Some(store) => check_space(&engine, store, &exit_reason).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => Ok(()),
+        ended = refill_reserve(&engine) => ended,
+        ended = checked => ended,
+    }
+}
+
+async fn refill_reserve(engine: &Engine) -> Result<(), String> {
     let mut changes = engine.coalesced_changes();
-    let (mut was_low, mut refill_failed) = (false, false);
+    let mut has_failed = false;
     loop {
-        let refilled = tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            refilled = blocking::run(disk_reserve::refill) => refilled?,
-        };
-        if let (Err(error), false) = (&refilled, refill_failed) {
+        let refilled = blocking::run(disk_reserve::refill).await?;
+        if let (Err(error), false) = (&refilled, has_failed) {
             blixard_util::warn!(%error, "cannot allocate the reserve file: a full disk may stop this node");
         }
-        refill_failed = refilled.is_err();
-        let is_low = match store.as_ref().map_or(LogDiskSpace::Enough, |store| store.disk_space()) {
-            LogDiskSpace::Critical(why) if store.as_ref().is_some_and(|store| !store.is_sole_replica()) => {
+        has_failed = refilled.is_err();
+        tokio::time::sleep(REFILL_INTERVAL_MIN).await;
+        changes.changed().await?;
+    }
+}
+
+async fn check_space(engine: &Engine, store: &RaftLog, exit_reason: &OnceLock<NodeExitReason>) -> Result<(), String> {
+    let mut changes = engine.coalesced_changes();
+    let mut was_low = false;
+    loop {
+        let is_low = match store.disk_space() {
+            LogDiskSpace::Critical(why) if !store.is_sole_replica() => {
                 let _first = exit_reason.set(NodeExitReason::Restart);
                 return Err(why);
             }
@@ -64,9 +86,6 @@ pub(super) async fn watch(
             }
         };
         was_low = is_low;
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            changed = changes.changed() => changed?,
-        }
+        changes.changed().await?;
     }
 }
