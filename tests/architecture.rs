@@ -90,6 +90,7 @@ const PLAIN_DATA: &[&str] = &[
     "engine::hypervisor::HypervisorError",
     "engine::hypervisor::VcpuState",
     "engine::hypervisor::VmExit",
+    "engine::hypervisor::WriteFault",
 ];
 const IMPURE: &[&str] = &[
     "async_trait",
