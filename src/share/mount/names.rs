@@ -31,12 +31,14 @@ pub(super) struct Names {
 
 impl Names {
     pub(super) fn entry(&self, id: FileId) -> Result<Entry, Errno> {
+        // The guard against a move onto itself must see each stat(2).
         let has_second_path = self.guard_of(id).is_some();
         let inode = self.files.stat(id)?;
         // Only a lookup starts a watch or pins a file. A cached name must not lead to a file that only its pin keeps.
         let needs_lookup = self.files.needs_watch(&inode) || inode.is_volatile() || inode.pin().is_some();
-        // The guard against a move onto itself must see each stat(2).
-        let is_cacheable = !needs_lookup && !has_second_path;
+        // The kernel drops the attributes of a lookup if others have arrived since it asked. Those of a half-written
+        // file, from under its temporary name, would then stand for the complete file that has replaced another.
+        let is_cacheable = !needs_lookup && !has_second_path && !inode.may_be_unfinished();
         Ok(Entry { attributes: inode.attributes.clone(), generation: inode.generation, is_cacheable })
     }
 

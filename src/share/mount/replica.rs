@@ -12,7 +12,7 @@ use crate::protocol::{Attributes, Cause, Change, FileId, Handle, LockOwner, Plac
 
 /// Directories can form a cycle between two messages.
 const DEPTH_MAX: usize = 256;
-/// For this long after a replacement, another one is likely.
+/// For this long after another user has written or replaced a file, a replacement is likely.
 const VOLATILE_DURATION: Duration = Duration::from_secs(2);
 
 pub(super) struct Inode {
@@ -40,6 +40,8 @@ pub(super) struct Inode {
     pub(super) last_write: u64,
     /// When another user put it in the place of another file.
     replaced_another: Option<Instant>,
+    /// When another user last created it or changed it.
+    changed_by_another: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -267,8 +269,11 @@ impl Replica {
             let inode = entry.or_insert_with(|| Box::new(Inode::new(attributes.clone(), generation)));
             inode.names.reserve_exact(1);
             inode.names.push(place);
-            if old.is_some() && cause != Cause::Guest {
-                inode.replaced_another = Some(Instant::now());
+            if cause != Cause::Guest {
+                inode.changed_by_another = Some(Instant::now());
+                if old.is_some() {
+                    inode.replaced_another = inode.changed_by_another;
+                }
             }
             // An editor renames a file before it deletes it. Its readers could then not fetch it again.
             let has_same_data =
@@ -316,6 +321,7 @@ impl Replica {
         } else if is_changed {
             inode.contents = Contents::Unfetched;
             inode.keeps_pages = false;
+            inode.changed_by_another = Some(Instant::now());
             if inode.is_known {
                 self.invalidations.extend(inode.names.iter().map(|name| Invalidation::AwaitLookups(name.dir)));
                 self.invalidations.insert(Invalidation::Data(id));
@@ -365,6 +371,7 @@ impl Inode {
             needs_stat: false,
             last_write: 0,
             replaced_another: None,
+            changed_by_another: None,
         }
     }
 
@@ -375,6 +382,12 @@ impl Inode {
     /// True if its name may pass to another file at any moment.
     pub(super) fn is_volatile(&self) -> bool {
         self.replaced_another.is_some_and(|time| time.elapsed() < VOLATILE_DURATION)
+    }
+
+    /// True if another user may still be writing it, and then rename it into the place of another file.
+    pub(super) fn may_be_unfinished(&self) -> bool {
+        let is_recent = self.changed_by_another.is_some_and(|time| time.elapsed() < VOLATILE_DURATION);
+        is_recent && self.attributes.kind().is_file()
     }
 
     pub(super) fn has_writers(&self) -> bool {
