@@ -4,6 +4,9 @@
 //!   [`node_lost`].
 //! - A schedule that cannot create a run emits `trouble` only if its stored error differs from [`run_delayed`]. That
 //!   text includes the refusal, so every ENOSPC or EDQUOT refusal of a new job belongs here.
+//! - A VM that cannot sleep or wake emits `trouble` only if its stored error differs from the new one. That text
+//!   includes the refusal of a suspend, a start, a quota or a placement. Those stay in their own modules, but are
+//!   frozen too.
 //!
 //! The stored text may have been written by another release. With different wording, two nodes would emit different
 //! events for the same entry and diverge. A new wording needs a new rules number.
