@@ -1,7 +1,6 @@
 //! The parts of the help that no single command declares.
 
 use blixard_command::kind::{self, AttributeDoc};
-use blixard_command::wording::in_commands;
 use clap::{ArgMatches, Command};
 
 /// With the next prompt, it fits a terminal of 80 by 24.
@@ -96,8 +95,7 @@ fn section<'a>(subject: &str, docs: impl Iterator<Item = &'a AttributeDoc>) -> S
 }
 
 fn lines(doc: &AttributeDoc) -> String {
-    let usage = AttributeDoc { help: in_commands(&doc.help), ..doc.clone() }.usage();
-    usage.lines().map(|line| format!("\n {}", line.trim_start_matches('#').trim_end())).collect()
+    doc.usage().lines().map(|line| format!("\n {}", line.trim_start_matches('#').trim_end())).collect()
 }
 
 #[cfg(test)]

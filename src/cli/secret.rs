@@ -174,7 +174,8 @@ pub(super) async fn rotate_key(client: &Cluster) -> Result<(), Failure> {
             let rotation = &status.rotation;
             let warning = status.warnings.last().map(|warning| format!("; {warning}")).unwrap_or_default();
             return Err(Failure::Secret(format!(
-                "the rotation is still {rotation}; it continues in the background: see secrets/status{warning}"
+                "the rotation is still {rotation}; it continues in the background: see \
+                 'blixard cat secrets/status'{warning}"
             )));
         }
     }

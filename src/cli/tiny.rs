@@ -51,7 +51,7 @@ pub(super) async fn import(client: &Cluster) -> Result<(), Failure> {
     let hash = image_hash(images).map_err(in_file(&images.join(NAME)))?;
     // Another node may have registered other files since this node registered the unchanged ones.
     let new_hash = (previous.as_ref() != Some(&hash)).then_some(hash.as_str());
-    let late = |_| failure(format!("it was built, but the node has not registered it; see nodes/{node}/status"));
+    let late = |_| failure(format!("it was built, but the node has not registered it; see 'blixard node show {node}'"));
     timeout(REGISTRATION_TIMEOUT, await_registration(client, node, new_hash)).await.map_err(late)??;
     print(b"ready\n")
 }

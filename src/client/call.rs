@@ -112,7 +112,7 @@ impl fmt::Debug for Call {
     }
 }
 
-/// An open `call` file. Its refusal never comes from `err`, so many can be written at once.
+/// An open `call` file. The message of its refusal comes from the file itself, so many can be written at once.
 pub struct CallFile(File);
 
 impl CallFile {
@@ -137,9 +137,7 @@ async fn refusal(file: &File, error: ClientError) -> Error {
     let ClientError::Refused { errno } = error else { return file.error(error) };
     let reply = file.raw.read_all().await.unwrap_or_default();
     match Outcome::of_reply(&String::from_utf8_lossy(&reply)) {
-        Some(Outcome::Failed { message, .. } | Outcome::Unknown { message }) => {
-            file.error(ClientError::Explained { errno, message })
-        }
+        Some(Outcome::Failed { message, .. } | Outcome::Unknown { message }) => file.refusal(errno, message).await,
         _ => file.error(error),
     }
 }

@@ -3,6 +3,7 @@
 use crate::{Code, view};
 use blixard_ninep::client::ClientError;
 use blixard_text::attrs::shown;
+use blixard_text::error_record::ErrorRecord;
 use blixard_text::one_line;
 use std::io;
 
@@ -32,6 +33,9 @@ pub enum Error {
         code: Code,
         /// The node's explanation, if it gave one.
         message: Option<String>,
+        /// The same as data, for the command line.
+        #[doc(hidden)]
+        record: Option<Box<ErrorRecord>>,
     },
     /// The request was accepted, but its work has failed.
     #[error("{}", one_line(.message))]
@@ -88,21 +92,26 @@ impl Error {
     }
 
     pub(crate) fn at(path: &str, error: ClientError) -> Error {
-        let (number, message) = match error {
-            ClientError::Refused { errno } => (errno, None),
-            ClientError::Explained { errno, message } => (errno, Some(message)),
+        let (number, message, record) = match error {
+            ClientError::Refused { errno } => (errno, None, None),
+            ClientError::Explained { errno, message, record } => (errno, Some(message), record),
             ClientError::TooLong(message) => return Error::refused(path, Code::TooLong, Some(message)),
             other => return Error::Connection { path: path.to_owned(), source: Box::new(other) },
         };
-        Error::refused(path, Code::from_errno(number).unwrap_or(Code::Fault), message)
+        let code = Code::from_errno(number).unwrap_or(Code::Fault);
+        Error::refused_with_record(path, code, message, record)
     }
 
     pub(crate) fn refused(path: &str, code: Code, message: Option<String>) -> Error {
+        Error::refused_with_record(path, code, message, None)
+    }
+
+    fn refused_with_record(path: &str, code: Code, message: Option<String>, record: Option<Box<ErrorRecord>>) -> Error {
         if code == Code::TimedOut {
             // The cluster may yet commit the write.
             return Error::Unknown { message: format!("{path}: {}", message.as_deref().unwrap_or("timed out")) };
         }
-        Error::Refused { path: path.to_owned(), code, message }
+        Error::Refused { path: path.to_owned(), code, message, record }
     }
 
     pub(crate) fn malformed(path: &str, reason: impl std::fmt::Display) -> Error {

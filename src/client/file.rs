@@ -2,7 +2,7 @@
 
 use crate::{Cluster, Code, Error};
 use blixard_api::document::{CONFIRM_OFFSET, takes_document};
-use blixard_ninep::client::error_log::explain;
+use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
 use bytes::Bytes;
@@ -31,6 +31,12 @@ impl File {
 
     pub(crate) fn error(&self, error: ClientError) -> Error {
         Error::at(&self.path, error)
+    }
+
+    /// For a refusal whose message the file itself has given. The log of errors adds its subject and its remedy.
+    pub(crate) async fn refusal(&self, errno: i32, message: String) -> Error {
+        let record = ErrorLog::read(self.cluster.ninep()).await.record_of(&self.path, &message);
+        self.error(ClientError::Explained { errno, message, record: record.map(Box::new) })
     }
 
     /// Blocks until there is data; empty at the end.
@@ -65,9 +71,9 @@ impl File {
     }
 }
 
-/// 9P2000.L carries only an errno, and every file but `call` leaves its message in `err`.
+/// 9P2000.L carries only an errno, and every file but `call` leaves its message in `errors`.
 async fn with_message(cluster: &Cluster, path: &str, error: ClientError) -> Error {
-    Error::at(path, explain(cluster.ninep(), error, Vec::new()).await)
+    Error::at(path, explain(cluster.ninep(), path, error, &ErrorLog::default()).await)
 }
 
 /// A node could take a text without a last newline for a part of a longer one.

@@ -1,9 +1,9 @@
 //! Failures of client commands.
 
 use crate::kind::MissingKind;
-use crate::wording::{in_commands, of_file, subject};
+use crate::wording::{of_file, subject};
 use blixard_client::{Cluster, Error};
-use blixard_ninep::client::error_log::{explain, read_error_log};
+use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::client::{ClientError, ConnectError};
 use blixard_text::Code;
 use std::io;
@@ -19,11 +19,11 @@ pub enum Failure {
     AtNamedFile { path: String, error: ClientError },
     #[error("{error}")]
     Connect { error: ConnectError },
-    #[error("{}", in_commands(&.0.to_string()))]
+    #[error("{0}")]
     Client(Error),
     #[error("{0}")]
     Context(String),
-    #[error("{}", in_commands(.0))]
+    #[error("{0}")]
     User(String),
     #[error("cannot read the input: {0}")]
     Input(io::Error),
@@ -34,7 +34,7 @@ pub enum Failure {
          {suggestion}"
     )]
     Unquoted { word: String, suggestion: String },
-    #[error("image '{name}': {}", in_commands(.reason))]
+    #[error("image '{name}': {reason}")]
     Image { name: String, reason: String },
     #[error("invalid arguments: {0}")]
     InvalidArguments(&'static str),
@@ -62,13 +62,13 @@ pub enum Failure {
     WaitTimedOut { path: String, limit: String },
     #[error("{}: settled in state '{state}'; see its status for the reason", subject(.path))]
     SettledAsFailed { path: String, state: String },
-    #[error("{}", in_commands(.0))]
+    #[error("{0}")]
     Vm(String),
-    #[error("{}", in_commands(.0))]
+    #[error("{0}")]
     Object(String),
-    #[error("{}", in_commands(.0))]
+    #[error("{0}")]
     Secret(String),
-    #[error("{}", in_commands(.0))]
+    #[error("{0}")]
     Tofu(String),
     #[error(
         "top needs a terminal that can move the cursor; over SSH, use 'ssh -t'; in a script, use 'blixard status' or \
@@ -106,8 +106,8 @@ impl Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error {
-            Error::Refused { path, code, message: Some(message), .. } => {
-                Failure::At { path, error: ClientError::Explained { errno: code.errno(), message } }
+            Error::Refused { path, code, message: Some(message), record, .. } => {
+                Failure::At { path, error: ClientError::Explained { errno: code.errno(), message, record } }
             }
             Error::Refused { path, code, .. } => {
                 Failure::At { path, error: ClientError::Refused { errno: code.errno() } }
@@ -126,10 +126,11 @@ impl From<Error> for Failure {
 
 /// Adds the server's message to a refusal of `work`.
 pub async fn explained<T>(client: &Cluster, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let before = read_error_log(client.ninep()).await;
+    let before = ErrorLog::read(client.ninep()).await;
     match work.await {
         Err(Failure::At { path, error }) => {
-            Err(Failure::At { path, error: explain(client.ninep(), error, before).await })
+            let error = explain(client.ninep(), &path, error, &before).await;
+            Err(Failure::At { path, error })
         }
         other => other,
     }

@@ -2,7 +2,6 @@
 
 use super::failure::Failure;
 use super::progress;
-use super::wording::in_commands;
 use futures::future::pending;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -88,7 +87,7 @@ pub fn is_interactive() -> bool {
 }
 
 pub fn warn(message: impl AsRef<str>) {
-    print_error(format_args!("warning: {}", in_commands(&blixard_text::one_line(message.as_ref()))));
+    print_error(format_args!("warning: {}", blixard_text::one_line(message.as_ref())));
 }
 
 /// Returns when the reader of standard output has exited, so that `cat events | grep -m 1 x` ends with grep and not at

@@ -1,17 +1,16 @@
-//! Rewords a node's messages for the command line. A node speaks of its files, such as `nodes/list`; somebody who typed
-//! a command is told of commands, such as `blixard node list`.
+//! States a node's errors in the terms of the command line. A node speaks of its files, such as `nodes/list`; somebody
+//! who typed a command is told of commands, such as `blixard node list`.
 
 use crate::kind::{KINDS, Kind};
 use blixard_ninep::client::ClientError;
-use blixard_text::Code;
+use blixard_text::error_record::ErrorRecord;
+use blixard_text::{Code, Message, Part};
 
 /// Every object has these files, so an object without one does not exist.
 const FILES_OF_EVERY_OBJECT: [&str; 3] = ["ctl", "status", "state"];
-/// Advice that names no path.
-const PHRASES: [(&str, &str); 2] = [
-    ("read the file, or the command's --help, for the list", "see the command's --help for the list"),
-    ("reading ctl lists all", "'blixard cluster set --help' lists all"),
-];
+/// The verbs of a VM that are commands without the word `vm`.
+const SHORT_VM_COMMANDS: [&str; 9] =
+    ["start", "stop", "restart", "kill", "pause", "suspend", "resume", "set", "delete"];
 
 /// A path below the directory of a kind.
 struct KindPath<'a> {
@@ -30,8 +29,12 @@ impl KindPath<'_> {
         Some(KindPath { kind, names: path.get(kind.directory.len() + 1..)?.split('/').collect() })
     }
 
+    fn is_of_vms(&self) -> bool {
+        self.kind.noun == "vm"
+    }
+
     fn noun(&self) -> &str {
-        if self.kind.noun == "vm" { "VM" } else { &self.kind.noun }
+        if self.is_of_vms() { "VM" } else { &self.kind.noun }
     }
 
     /// None for a file of the kind itself, such as `new`.
@@ -47,37 +50,32 @@ impl KindPath<'_> {
         Some(format!("{} {}", self.noun(), self.object_name()?))
     }
 
-    fn is_named_in(&self, message: &str) -> bool {
-        let Some(name) = self.object_name() else { return false };
-        let words = Vec::from_iter(message.split([' ', ':', ';', ',']));
-        let is_object = |pair: &[&str]| matches!(pair, [a, b] if a.eq_ignore_ascii_case(self.noun()) && *b == name);
-        message.contains(&format!("'{name}'")) || words.windows(2).any(is_object)
-    }
-
-    /// The command that shows what this file has.
+    /// The arguments of the command that shows what this file has.
     fn reader(&self) -> String {
         let (noun, directory) = (&self.kind.noun, &self.kind.directory);
-        let command = match (noun.as_str(), &*self.names) {
+        match (noun.as_str(), &*self.names) {
             ("vm", ["list"]) => "list".to_owned(),
             ("vm", ["new"]) => "launch --help".to_owned(),
             ("job", ["new"]) => "run --help".to_owned(),
             ("vm", [vm, "snapshots", "list"]) => format!("snapshot list {vm}"),
-            ("vm", [vm, "log"]) => format!("vm logs {vm}"),
             ("node", [node, "hostdevs"]) => format!("node hostdevs {node}"),
-            (_, ["list"] | ["*", "status"]) => format!("{noun} list"),
+            (_, ["list"]) => format!("{noun} list"),
             (_, ["new"]) => format!("{noun} create --help"),
             (_, [name, "status"]) => format!("{noun} show {name}"),
             (_, names) => format!("cat {directory}/{}", names.join("/")),
-        };
-        format!("'blixard {command}'")
+        }
     }
 
-    /// The command that writes `word` to this file.
-    fn writer(&self, word: &str) -> Option<String> {
+    /// The arguments of the command that writes the line to this file.
+    fn writer(&self, line: &str) -> Option<String> {
         let noun = &self.kind.noun;
+        let (verb, attributes) = line.split_at(line.find(' ').unwrap_or(line.len()));
         match *self.names {
-            [name, "ctl"] => Some(format!("'blixard {noun} {word} {name}'")),
-            ["new"] => Some(format!("'blixard {noun} create {word}'")),
+            [name, "ctl"] if self.is_of_vms() && SHORT_VM_COMMANDS.contains(&verb) => {
+                Some(format!("{verb} {name}{attributes}"))
+            }
+            [name, "ctl"] => Some(format!("{noun} {verb} {name}{attributes}")),
+            ["new"] => Some(format!("{noun} create {line}")),
             _ => None,
         }
     }
@@ -91,12 +89,8 @@ pub fn subject(path: &str) -> String {
 /// The message for an error at a file that the user has not named.
 pub fn of_file(path: &str, error: &ClientError) -> String {
     let place = KindPath::parse(path);
-    if let ClientError::Explained { message, .. } = error {
-        // A command may act on several objects, so the user must learn which one this is about.
-        return match place.filter(|place| !place.is_named_in(message)).and_then(|place| place.object()) {
-            Some(object) => format!("{object}: {}", in_commands(message)),
-            None => in_commands(message),
-        };
+    if let ClientError::Explained { message, record, .. } = error {
+        return of_refusal(place.as_ref(), message, record.as_deref());
     }
     let Some(place) = place else { return format!("{path}: {error}") };
     let Some(object) = place.object() else { return format!("{path}: {error}") };
@@ -111,83 +105,108 @@ pub fn of_file(path: &str, error: &ClientError) -> String {
     format!("{object} ({file}): {error}")
 }
 
-/// Replaces the advice to read or write a file with the command that does so. A path elsewhere may be a value, as in
-/// `within=vms/7`, and stays. So do later lines, which quote a guest's output.
-pub fn in_commands(message: &str) -> String {
-    let (first_line, later_lines) = message.split_at(message.find('\n').unwrap_or(message.len()));
-    let first_line = PHRASES.iter().fold(first_line.to_owned(), |line, (old, new)| line.replace(old, new));
-    let mut words: Vec<String> = Vec::new();
-    for word in first_line.split(' ') {
-        let path = word.trim_end_matches([',', ';', ':', ')', '.']);
-        let punctuation = word.get(path.len()..).unwrap_or_default();
-        match KindPath::parse(path).and_then(|path| reword(&words, &path)) {
-            Some((replaced, text)) => {
-                words.truncate(words.len().saturating_sub(replaced));
-                words.push(text + punctuation);
-            }
-            None => words.push(word.to_owned()),
-        }
+/// An older node gives no record, so its message stays in the terms of the tree.
+fn of_refusal(place: Option<&KindPath>, message: &str, record: Option<&ErrorRecord>) -> String {
+    let text = match record.and_then(|record| record.parts.as_ref()) {
+        Some(parts) => in_commands(parts),
+        None => message.to_owned(),
+    };
+    let Some(place) = place else { return text };
+    let Some(mut name) = place.object_name() else { return text };
+    // A command looks a VM up once, and then uses its number. The user knows it by its name.
+    if place.is_of_vms()
+        && let Some(subject) = record.and_then(|record| record.subject.as_ref())
+    {
+        name = subject.name.as_deref().unwrap_or(name);
     }
-    words.join(" ") + later_lines
+    // A command may act on several objects, so the user must learn which one this is about.
+    let object = format!("{} {name}", place.noun());
+    if has_name(&text, &object, name) { text } else { format!("{object}: {text}") }
 }
 
-/// How many of the words before the path are replaced with it, and by what.
-fn reword(before: &[String], path: &KindPath) -> Option<(usize, String)> {
-    let last_words = before.get(before.len().saturating_sub(3)..).unwrap_or_default();
-    match (&*Vec::from_iter(last_words.iter().map(String::as_str)), &*path.names) {
-        (["write", word, "to"], _) => Some((3, format!("run {}", path.writer(word)?))),
-        ([.., "read"], ["new"]) => Some((1, format!("see {}", path.reader()))),
-        ([.., "see" | "(see" | "read" | "that"], _) | ([.., "and"], ["list"]) => Some((0, path.reader())),
-        ([.., "attribute", "of"], ["new"]) => Some((0, format!("a new {}", path.noun()))),
-        ([.., "used", "by"], [name]) => Some((0, format!("{} {name}", path.noun()))),
-        // The library's errors start with their file.
-        (_, [_, "ctl" | "call"]) if before.last().is_none_or(|word| word.ends_with(':')) => Some((0, path.object()?)),
-        _ => None,
+/// Whether the text shows the object already. It only saves a repetition.
+fn has_name(text: &str, object: &str, name: &str) -> bool {
+    let words = format!(" {} ", text.replace([':', ';', ','], " ").to_lowercase());
+    let forms = [format!("'{name}'"), format!("({name})"), format!(" {object} ")];
+    forms.iter().any(|form| words.contains(&form.to_lowercase()))
+}
+
+/// States each remedy as a command.
+fn in_commands(message: &Message) -> String {
+    let mut text = String::new();
+    for part in message.parts() {
+        let arguments = match part {
+            Part::Read(path) => KindPath::parse(path).map(|file| file.reader()),
+            Part::Write { path, line } => KindPath::parse(path).and_then(|file| file.writer(line)),
+            Part::Text(_) | Part::Vm { .. } => None,
+        };
+        match arguments {
+            Some(arguments) => text += &format!("'blixard {arguments}'"),
+            None => text += &part.to_string(),
+        }
     }
+    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use blixard_text::error_record::Subject;
+    use blixard_text::message;
 
     #[test]
-    fn advice_names_commands() {
-        for (message, expected) in [
-            ("not found: see nodes/list", "not found: see 'blixard node list'"),
-            ("see backups/list and storage/list", "see 'blixard plan list' and 'blixard storage list'"),
-            ("a cannot run VMs (see nodes/a/status)", "a cannot run VMs (see 'blixard node show a')"),
-            ("see vms/7/snapshots/list", "see 'blixard snapshot list 7'"),
-            ("see vms/7/devices; or not", "see 'blixard cat vms/7/devices'; or not"),
-            ("read jobs/queues/new for its usage", "see 'blixard queue create --help' for its usage"),
-            ("it exists; write set to hooks/a/ctl", "it exists; run 'blixard hook set a'"),
-            ("or write name=a to tofu/new", "or run 'blixard workspace create name=a'"),
-            ("invalid attribute of vms/new 'ram'", "invalid attribute of a new VM 'ram'"),
-            ("it is used by vms/1", "it is used by VM 1"),
-            ("vms/7/call: timed out", "VM 7: timed out"),
+    fn a_remedy_becomes_a_command() {
+        for (remedy, expected) in [
+            (Message::read("nodes/list"), "'blixard node list'"),
+            (Message::read("backups/list"), "'blixard plan list'"),
+            (Message::read("nodes/a/status"), "'blixard node show a'"),
+            (Message::read("vms/7/snapshots/list"), "'blixard snapshot list 7'"),
+            (Message::read("vms/7/devices"), "'blixard cat vms/7/devices'"),
+            (Message::read("jobs/queues/new"), "'blixard queue create --help'"),
+            (Message::write("vms/k1/ctl", "start"), "'blixard start k1'"),
+            (Message::write("vms/p/ctl", "set protect=no"), "'blixard set p protect=no'"),
+            (Message::write("volumes/d/ctl", "set protect=no"), "'blixard volume set d protect=no'"),
+            (Message::write("tofu/new", "name=a"), "'blixard workspace create name=a'"),
+            (Message::write("elsewhere", "a"), "'echo a > elsewhere'"),
+            (Message::from("see nodes/list"), "see nodes/list"),
         ] {
-            assert_eq!(in_commands(message), expected);
-        }
-    }
-
-    #[test]
-    fn values_and_quoted_output_stay() {
-        for message in ["add vms/7 to within=", "as in vms/1", "see /var/lib/vms/list", "failed:\n  see vms/list", ""] {
-            assert_eq!(in_commands(message), message);
+            assert_eq!(in_commands(&remedy), expected);
         }
     }
 
     #[test]
     fn an_error_names_its_object_once() {
         let errno = Code::NotFound.errno();
-        let explained = |path, message: &str| of_file(path, &ClientError::Explained { errno, message: message.into() });
+        let explained = |path, message: &str| of_file(path, &ClientError::explained(errno, message));
         assert_eq!(explained("vms/39/ctl", "no permission"), "VM 39: no permission");
         assert_eq!(explained("vms/3/call", "vm 39 is busy"), "VM 3: vm 39 is busy");
         assert_eq!(explained("vms/39/call", "vm 39 (a) is busy"), "vm 39 (a) is busy");
+        assert_eq!(explained("vms/a/call", "vm 39 (a) is busy"), "vm 39 (a) is busy");
         assert_eq!(explained("images/a/ctl", "image 'a' is busy"), "image 'a' is busy");
         assert_eq!(explained("vms/new", "no capacity"), "no capacity");
         let bare = |path| of_file(path, &ClientError::Refused { errno });
         assert_eq!(bare("jobs/9/ctl"), "job 9 was not found: see 'blixard job list'");
         assert_eq!(bare("vms/9/tpm"), "VM 9 (tpm): No such file or directory");
         assert_eq!(bare("tokens"), "tokens: No such file or directory");
+    }
+
+    #[test]
+    fn a_vm_that_was_addressed_by_its_number_is_called_by_its_name() {
+        let text = |mut parts: Message| {
+            parts.name_vms(|_| Some("web".to_owned()));
+            let record = ErrorRecord {
+                time: String::new(),
+                errno: "EBUSY".to_owned(),
+                message: parts.to_string(),
+                subject: Some(Subject { path: "vms/16".to_owned(), name: Some("web".to_owned()) }),
+                parts: Some(parts),
+                own: true,
+            };
+            let message = record.message.clone();
+            of_file("vms/16/call", &ClientError::Explained { errno: 16, message, record: Some(Box::new(record)) })
+        };
+        assert_eq!(text("a disk cannot shrink".into()), "VM web: a disk cannot shrink");
+        let stopped = message!("VM ", Message::vm(16), " is stopped; try ", Message::write("vms/16/ctl", "start"));
+        assert_eq!(text(stopped), "VM web is stopped; try 'blixard start web'");
     }
 }

@@ -13,7 +13,8 @@ use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
 use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
 use blixard_text::{
-    Attr, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339, yes_no,
+    Attr, Message, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339,
+    yes_no,
 };
 use ipnetwork::IpNetwork;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -329,8 +330,10 @@ fn outside_range(network: IpNetwork, text: &str) -> Result<Vec<(IpAddr, IpAddr)>
 
 pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let known = [&["name", "network", "gateway", "reserved", "range"], SETTINGS].concat();
-    let attributes = Attributes::new(attrs, &known, "ipam/new")?;
-    let missing = |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; read ipam/new for its usage"));
+    let attributes = Attributes::new(attrs, &known, "a new pool")?;
+    let missing = |key: &str| {
+        Refusal::invalid(message!("invalid pool: {key}= is missing; see ", Message::read("ipam/new"), " for its usage"))
+    };
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let parse_network = |text: &str| {
         text.parse().map_err(|_| {

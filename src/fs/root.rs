@@ -188,6 +188,13 @@ static FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "write a directory and conditions, read the objects that meet them",
     },
+    FileDef {
+        number: public_file::ERRORS,
+        name: "errors",
+        content: FileContent::Live(errors),
+        readers: Readers::ANYONE,
+        help: "your recent errors as data, a line of JSON each",
+    },
 ];
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
@@ -309,7 +316,7 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         return Err(Refusal::invalid(
             "invalid set: give network-services=, private= or restrict-low-ports=, with yes or no, or \
              history-keep=, history-size=, resident-jobs=, egress-private=, domain=, acme= or proxy=; \
-             reading ctl lists all",
+             ctl's usage, and the command's --help, list all",
         ));
     }
     Ok(Command::SettingsSet { changes })
@@ -494,7 +501,11 @@ fn simulated_nodes(state: &blixard_engine_state::State) -> Option<String> {
 }
 
 fn err(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    Ok(request.server.errors_of(request.caller))
+    Ok(request.server.recent_errors().text_for(request.caller))
+}
+
+fn errors(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(request.server.recent_errors().records_for(request.caller))
 }
 
 fn accept_clock(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Result<LocalAction, Refusal> {

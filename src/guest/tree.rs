@@ -22,7 +22,7 @@ pub async fn mount(guest: &GuestClient) -> Result<(), ClientError> {
         other => return other,
     };
     let message = format!("the guest cannot mount /n/blixard: {reason}");
-    Err(ClientError::Explained { errno: Code::Unsupported.errno(), message })
+    Err(ClientError::explained(Code::Unsupported.errno(), message))
 }
 
 /// Passes bytes between the mount and a 9P server until either leaves. `run` differs for each start of a VM.

@@ -18,7 +18,7 @@ mod settings;
 pub use pool::{Attachment, ETHERNET_MTU, Lease, Pool, Underlay};
 pub use settings::{PoolServices, PoolSettings};
 
-use blixard_text::{Code, Refusal, duration, name};
+use blixard_text::{Code, Message, Refusal, duration, message, name};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use ipnetwork::IpNetwork;
@@ -36,7 +36,7 @@ pub const RESERVED_MAX: usize = 64;
 /// An error from a pool or lease operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
-    #[error("not found: there is no pool '{0}' (see ipam/list)")]
+    #[error("not found: there is no pool '{0}'")]
     NoPool(String),
     #[error("the pool '{0}' already exists")]
     PoolExists(String),
@@ -53,7 +53,7 @@ pub enum IpamError {
     #[error("{0}")]
     Invalid(String),
     /// The pool still has leases.
-    #[error("the pool '{pool}' is busy: {leases} of its addresses are leased (see ipam/{pool}/leases)")]
+    #[error("the pool '{pool}' is busy: {leases} of its addresses are leased")]
     Busy { pool: String, leases: usize },
     #[error("the pool '{pool}' is exhausted: all {size} addresses are in use{next_available}")]
     Exhausted {
@@ -91,7 +91,12 @@ impl From<IpamError> for Refusal {
             IpamError::Busy { .. } => Code::Busy,
             IpamError::Exhausted { .. } | IpamError::TooManyPools | IpamError::NoNodeAddress(_) => Code::NoSpace,
         };
-        Refusal::new(code, error.to_string())
+        let details = match &error {
+            IpamError::NoPool(_) => "ipam/list".to_owned(),
+            IpamError::Busy { pool, .. } => format!("ipam/{pool}/leases"),
+            _ => return Refusal::new(code, error.to_string()),
+        };
+        Refusal::new(code, message!("{error} (see ", Message::read(details), ")"))
     }
 }
 

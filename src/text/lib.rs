@@ -12,12 +12,14 @@ mod decimal;
 pub mod dial;
 pub mod duration;
 pub mod env_file;
+pub mod error_record;
 mod escape;
 pub mod guest_file;
 mod hex;
 pub mod host;
 pub mod kv;
 pub mod log_filter;
+mod message;
 pub mod name;
 pub mod older_messages;
 pub mod percent;
@@ -38,6 +40,7 @@ pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
 pub use escape::{escaped, is_unprintable, one_line};
 pub use hex::hex;
+pub use message::{Message, Part};
 pub use refusal::{Code, Refusal};
 
 /// The word in `known` that is closest to `word`, if it is close enough to suggest.

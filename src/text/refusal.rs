@@ -2,6 +2,7 @@
 //!
 //! A refusal is not an internal fault. It goes to the caller, not to the daemon's log.
 
+use crate::Message;
 use serde::{Deserialize, Serialize};
 
 /// The kind of a refusal. Each maps to one errno.
@@ -130,8 +131,8 @@ impl Code {
         }
     }
 
-    /// The keyword that every message with this code must contain, or empty if there is none. The `blixard`
-    /// command finds the message for an errno in `/err` by it.
+    /// The keyword that a line of `/err` with this code must contain, or empty if there is none. Released clients find
+    /// the message for an errno by it. `/err` itself adds that of [`Code::Busy`], which suits few sentences.
     pub fn keyword(self) -> &'static str {
         match self {
             Code::Invalid => "invalid",
@@ -150,17 +151,43 @@ impl Code {
 #[error("{message}")]
 pub struct Refusal {
     pub code: Code,
-    /// The message, without a final newline.
+    /// The message in the terms of the tree, without a final newline.
     #[serde(rename = "sentence")]
     pub message: String,
     /// The zero-based index of the refused command in a batch. None if the refusal covers the whole request.
     #[serde(rename = "nth")]
     pub index: Option<usize>,
+    /// The same message as data, unless it is only text. It is neither stored nor sent to peers: each node applies a
+    /// command itself, and so has its own refusal.
+    #[serde(skip)]
+    parts: Option<Message>,
 }
 
 impl Refusal {
-    pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Refusal { code, message: message.into(), index: None }
+    pub fn new(code: Code, message: impl Into<Message>) -> Self {
+        let parts: Message = message.into();
+        Refusal { code, message: parts.to_string(), index: None, parts: (!parts.is_plain()).then_some(parts) }
+    }
+
+    /// The message as data, for a longer message that includes it.
+    pub fn to_message(&self) -> Message {
+        self.parts.clone().unwrap_or_else(|| self.message.as_str().into())
+    }
+
+    /// Fills in the names that `name_of` gives for the numbers of VMs.
+    #[must_use]
+    pub fn with_vm_names(mut self, name_of: impl Fn(u64) -> Option<String>) -> Self {
+        if let Some(parts) = &mut self.parts {
+            parts.name_vms(name_of);
+            self.message = parts.to_string();
+        }
+        self
+    }
+
+    /// As it reads after it was stored.
+    #[must_use]
+    pub fn without_parts(self) -> Self {
+        Refusal { parts: None, ..self }
     }
 
     /// Attributes the refusal to the command at `index` in a batch.
@@ -175,7 +202,7 @@ macro_rules! shorthand {
         impl Refusal {
             $(
                 #[doc = concat!("A refusal with [`Code::", stringify!($code), "`].")]
-                pub fn $name(message: impl Into<String>) -> Self {
+                pub fn $name(message: impl Into<Message>) -> Self {
                     Refusal::new(Code::$code, message)
                 }
             )*

@@ -22,7 +22,7 @@ pub fn hint_for_words(words: &[Attr]) -> Option<String> {
 pub fn explain(refusal: Refusal, words: &[Attr]) -> Refusal {
     match hint_for_words(words).filter(|_| matches!(refusal.code, Code::Invalid | Code::NotFound)) {
         // The hint comes first, because a long message may be truncated.
-        Some(hint) => Refusal::new(refusal.code, format!("{hint}: {}", refusal.message)),
+        Some(hint) => Refusal::new(refusal.code, crate::message!("{hint}: ", refusal.to_message())),
         None => refusal,
     }
 }

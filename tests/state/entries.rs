@@ -126,7 +126,7 @@ fn failing_last_command_rolls_back_the_entry() {
     commands.push(new_vm(Some("vm7"), spec()));
     let refusal = cluster.submit_all(user("root"), commands.clone()).unwrap_err();
     assert_eq!(refusal.code, Code::Exists);
-    assert!(refusal.index == Some(1_999) && refusal.message.contains("vms/7"), "{refusal}");
+    assert!(refusal.index == Some(1_999) && refusal.message.contains("used by VM 7"), "{refusal}");
     assert_eq!(cluster.state.vms.iter().len(), 0);
     assert_eq!(cluster.state.ipam, before.ipam);
     commands.pop();

@@ -17,7 +17,7 @@ blixard: secret 'key' exists...
 $ blixard set web --ram 1G 2>&1 | head -n 1; blixard set web cores=2; blixard set web colour=red
 error: ...did you mean '--memory'?
 blixard: ...did you mean 'cpus'?
-blixard: ...--help for the list
+blixard: ...--help, for the list
 [exit 1 1]
 $ blixard volume set --help | grep -c '^  size=SIZE'; blixard manpages man; grep -c cpus=N man/blixard-{launch,vm-set}.1
 1

@@ -18,7 +18,7 @@ users ann
 vms 1
 device ... usb=10c4:ea60 held by vms/1
 $ blixard new vms name=rival image=tiny memory=64M hostdev=zigbee > /dev/null; blixard start rival
-blixard: ...hostdev zigbee on ... is held by vm 1...
+blixard: ...hostdev zigbee on ... is held by vm home...
 [exit 1]
 $ blixard snapshot create home warm --memory
 blixard: ...it has hostdev zigbee...
@@ -36,7 +36,7 @@ $ blixard restore-vm "$SCRATCH/backups" --name copy > /dev/null; grep -c hostdev
 $ blixard node drain "$node"; blixard node undrain "$node"
 ...home has a hostdev and cannot migrate live, so it stays on ...
 $ blixard hostdev remove zigbee node="$node"
-blixard: ...vm 1 (home) holds it...
+blixard: ...vm home holds it...
 [exit 1]
 $ blixard set home hostdev-=zigbee; blixard start rival > /dev/null; blixard kill rival > /dev/null
 $ blixard hostdev add zigbee node="$node" port=1-2.3 'serial=A 1'; blixard export zigbee
@@ -51,7 +51,7 @@ $ printf '%s\n' 'set name=lab' | blixard apply --prune --yes - | grep ^delete
 delete vm tv of user root
 delete hostdev tuner
 $ blixard hostdev delete zigbee
-blixard: ...vm 2 (rival) has it...
+blixard: ...vm rival has it...
 [exit 1]
 $ blixard set rival hostdev=; blixard hostdev delete zigbee; blixard hostdev list
 name  bus  nodes  users  vms

@@ -17,7 +17,7 @@ use blixard_command::output::{print, print_error};
 use blixard_command::text::{cat, quote_attribute};
 use blixard_command::{env_file, warnings};
 use blixard_ninep::client::ClientError;
-use blixard_ninep::client::error_log::{explain, read_error_log};
+use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
@@ -256,7 +256,7 @@ pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<E
     }
     let link = Link::new(client);
     for job in members {
-        let before = read_error_log(link.client().ninep()).await;
+        let before = ErrorLog::read(link.client().ninep()).await;
         let printed = match logs.follow {
             true => follow(&link, &job, Start::Latest { tail: logs.tail }).await.map(|outcome| outcome.is_complete),
             false => print_once(client, &job, logs.tail).await,
@@ -270,12 +270,12 @@ pub(super) async fn logs(client: &Cluster, number: u64, logs: &Logs) -> Result<E
 }
 
 /// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.
-async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
+async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: ErrorLog) -> Result<bool, Failure> {
     let Err(Failure::At { path, error: error @ (ClientError::Refused { .. } | ClientError::Explained { .. }) }) = done
     else {
         return done.map(|()| true);
     };
-    let error = explain(client.ninep(), error, before).await;
+    let error = explain(client.ninep(), &path, error, &before).await;
     print_error(Failure::At { path, error });
     Ok(false)
 }
@@ -284,7 +284,7 @@ async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: Vec
 pub(super) async fn cancel(client: &Cluster, jobs: &[u64]) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
-        let before = read_error_log(client.ninep()).await;
+        let before = ErrorLog::read(client.ninep()).await;
         let cancelled = cancel_one(client, &job.to_string()).await;
         if !report_refusal(client, cancelled, before).await? {
             code = ExitCode::FAILURE;

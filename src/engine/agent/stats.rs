@@ -6,7 +6,7 @@ use blixard_engine_host::stats;
 use blixard_engine_host::stats::DeviceStats;
 use blixard_engine_hypervisor::{DiskStats, HypervisorError, VmStats};
 use blixard_engine_state::VmId;
-use blixard_text::{Code, Refusal, duration, size};
+use blixard_text::{Code, Refusal, duration, message, size};
 use std::time::Duration;
 
 /// The timeout for the hypervisor's stats. Only the reader waits.
@@ -25,7 +25,7 @@ pub(super) async fn of_vm(meters: &Meters, vm: VmId) -> Result<StatLines, Refusa
     let not_running = || vec![("running", "no".to_owned())];
     let Some(instance) = meters.instances.get(vm) else { return Ok(not_running()) };
     let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
-    let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} did not respond"));
+    let timed_out = |_| Refusal::timed_out(message!("the hypervisor of vm ", vm, " did not respond"));
     let VmStats { disks, memory } = match response.map_err(timed_out)? {
         Err(HypervisorError::Gone) => return Ok(not_running()),
         result => result.map_err(fault)?,

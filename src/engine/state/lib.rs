@@ -200,6 +200,11 @@ id!(
     /// A VM's id. Assigned by the cluster from 1 upwards, and never reused.
     VmId
 );
+impl From<VmId> for blixard_text::Message {
+    fn from(id: VmId) -> Self {
+        Self::vm(id.0)
+    }
+}
 id!(
     /// A snapshot's id: the entry that requested it. Unique within its VM, and never reused.
     SnapshotId

@@ -380,7 +380,11 @@ mod tests {
 
     #[test]
     fn the_digest_covers_everything_except_messages() {
-        let refusal = |code, index| Err(Refusal { code, message: String::new(), index });
+        let refusal = |code, index| {
+            let mut refusal = Refusal::new(code, "");
+            refusal.index = index;
+            Err(refusal)
+        };
         let vm = |what| vec![event(what)];
         let node = |name: &str| Event { subject: Subject::Node(NodeId(1), name.into()), ..event(EventKind::Up) };
         let all: Vec<(Outcome, Vec<Event>)> = vec![

@@ -44,6 +44,16 @@ pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
     }
 }
 
+/// Names the VMs in a refusal, except those that are hidden from the caller.
+pub(crate) fn with_vm_names(state: &State, caller: &Caller, refusal: Refusal) -> Refusal {
+    refusal.with_vm_names(|id| {
+        if !state.is_visible_to(&caller.user, AccessTarget::Vm(VmId(id))) {
+            return None;
+        }
+        state.vms.get(VmId(id))?.name.as_deref().map(str::to_owned)
+    })
+}
+
 /// Fails with ENOENT if the file is hidden from the caller, and with EACCES if the caller's uid now maps to a different
 /// user than at the open. An anonymous caller stays anonymous.
 pub(crate) fn check_visible(state: &State, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {

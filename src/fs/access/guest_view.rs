@@ -14,7 +14,7 @@ use blixard_fs_tree::{
 use blixard_text::Refusal;
 
 // A file that is added to the tree stays hidden from guests until it is listed here.
-const ROOT_FILES: &[&str] = &["version", "events", "err", "sync", "me", "select"];
+const ROOT_FILES: &[&str] = &["version", "events", "err", "sync", "me", "select", "errors"];
 const VMS_FILES: &[&str] = &["new", "list", "json", "events"];
 const JOBS_FILES: &[&str] = &["new", "events"];
 const OWN_FILES: &[&str] = &[

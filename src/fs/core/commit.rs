@@ -249,7 +249,7 @@ impl<S: Sink> Drop for Shared<S> {
             End::Closed { was_resumed: writer.successes < writes }
         };
         if let Err(refusal) = writer.sink.close(end) {
-            self.open.server.record_error_for(&self.open.caller, &refusal);
+            self.open.record_unreturned(refusal);
         }
     }
 }

@@ -89,12 +89,13 @@ impl Tree for Server {
     fn refuse_create(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal {
         let refusal = remove::creation_error(self, caller, dir, name, creation);
         if matches!(creation, CreateKind::Attributes | CreateKind::Directory) || !is_editor_scratch_file(name) {
-            self.record_error_for(caller, &refusal);
+            return self.record_error_at(caller, dir, refusal);
         }
         refusal
     }
 
     fn record_error(&self, caller: &Caller, refusal: &Refusal) {
-        self.record_error_for(caller, refusal);
+        // A frontend's own error concerns no object.
+        self.record_error_at(caller, QidPath::ROOT, refusal.clone());
     }
 }

@@ -3,8 +3,8 @@
 use super::server::Server;
 use super::table::RequestContext;
 use blixard_engine_state::{CallId, Command, Principal, Reply, State};
-use blixard_fs_tree::{Caller, Completion, Handle, StreamRequest};
-use blixard_text::{Code, Refusal};
+use blixard_fs_tree::{Caller, Completion, Handle, QidPath, StreamRequest};
+use blixard_text::{Code, Refusal, message};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ pub(crate) struct OpenContext {
     pub(crate) caller: Caller,
     pub(crate) object: u64,
     pub(crate) member: u64,
+    pub(crate) file: QidPath,
 }
 
 impl OpenContext {
@@ -28,11 +29,19 @@ impl OpenContext {
             caller: request.caller.clone(),
             object: request.object,
             member: request.member,
+            file: request.file,
         }
     }
 
     pub(crate) fn request<'a>(&'a self, state: &'a Arc<State>) -> RequestContext<'a> {
-        RequestContext { server: &self.server, state, caller: &self.caller, object: self.object, member: self.member }
+        RequestContext {
+            server: &self.server,
+            state,
+            caller: &self.caller,
+            object: self.object,
+            member: self.member,
+            file: self.file,
+        }
     }
 
     pub(crate) fn principal(&self) -> Principal {
@@ -41,7 +50,12 @@ impl OpenContext {
 
     /// Passes a result through, recording any error in the caller's `/err`.
     pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
-        result.inspect_err(|refusal| self.server.record_error_for(&self.caller, refusal))
+        result.map_err(|refusal| self.server.record_error_at(&self.caller, self.file, refusal))
+    }
+
+    /// Records an error that no request returns, such as that of a close.
+    pub(crate) fn record_unreturned(&self, refusal: Refusal) {
+        self.server.record_error_at(&self.caller, self.file, refusal);
     }
 
     /// Like `record_error`, except for the failed requests for a size that the user never sees.
@@ -105,7 +119,7 @@ pub(super) fn name_refused_line(refusal: Refusal, numbers: &[usize]) -> Refusal 
 pub(super) fn with_line_number(refusal: Refusal, number: usize, lines: usize) -> Refusal {
     match lines {
         1 => refusal,
-        _ => Refusal::new(refusal.code, format!("line {number}: {}; nothing was done", refusal.message)),
+        _ => Refusal::new(refusal.code, message!("line {number}: ", refusal.to_message(), "; nothing was done")),
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn open(server: &Server, caller: &Caller, qid_path: QidPath, mode: Op
     let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
     let quota = acquire_quota(&request)?.map(Arc::new);
     let opened = open_unguarded(&request, qid_path, file, mode, quota.as_ref())
-        .inspect_err(|refusal| server.record_error_for(caller, refusal))?;
+        .map_err(|refusal| server.record_error_at(caller, qid_path, refusal))?;
     let (handle, open, error_replay) = (opened.handle, OpenContext::of(&request), Arc::default());
     let grant = ReadGrant::new(&state, caller, file, qid_path);
     let handle = Arc::new(GuardedHandle { handle, open, grant, qid_path, mode, _quota: quota, error_replay });
@@ -101,7 +101,7 @@ fn acquire_quota(request: &RequestContext<'_>) -> Result<Option<QuotaGuard>, Ref
         return Ok(None);
     }
     let quota = request.server.open_quota().acquire(request.caller);
-    quota.map(Some).inspect_err(|refusal| request.server.record_error_for(request.caller, refusal))
+    quota.map(Some).map_err(|refusal| request.server.record_error_at(request.caller, request.file, refusal))
 }
 
 /// Wraps every handle. Enforces the open mode, and rechecks permission on each read and write.

@@ -130,7 +130,7 @@ pub(super) fn recheck_write(server: &Server, caller: &Caller, qid_path: QidPath)
         Ok(_) => Err(Refusal::new(Code::IsDirectory, "invalid write: this is a directory")),
         Err(refusal) => Err(refusal),
     };
-    checked.inspect_err(|refusal| server.record_error_for(caller, refusal))
+    checked.map_err(|refusal| server.record_error_at(caller, qid_path, refusal))
 }
 
 /// The variant of a file that the caller gets.
@@ -199,8 +199,7 @@ impl ReadGrant {
         } else {
             return Ok(());
         };
-        server.record_error_for(caller, &refusal);
-        Err(refusal)
+        Err(server.record_error_at(caller, self.qid_path, refusal))
     }
 }
 
@@ -228,9 +227,7 @@ fn check_read(
     if may_read(state, caller, file, qid_path) {
         return Ok(());
     }
-    let refusal = read_refusal(caller, file);
-    server.record_error_for(caller, &refusal);
-    Err(refusal)
+    Err(server.record_error_at(caller, qid_path, read_refusal(caller, file)))
 }
 
 fn read_refusal(caller: &Caller, file: &FileDef) -> Refusal {
@@ -268,9 +265,7 @@ pub(super) fn check_write(
         }
         _ => format!("no permission to write '{}': user '{}' lacks the right (see /me)", file.name, caller.user),
     };
-    let refusal = Refusal::denied(message);
-    server.record_error_for(caller, &refusal);
-    Err(refusal)
+    Err(server.record_error_at(caller, qid_path, Refusal::denied(message)))
 }
 
 /// Whether the caller may read a file that is visible to them.

@@ -50,7 +50,8 @@ pub(crate) mod public_file {
     pub(crate) const LOGIN: u8 = 14;
     pub(crate) const TOKENS: u8 = 18;
     pub(crate) const SELECT: u8 = 20;
-    pub(crate) const ALL: [u8; 10] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS, SELECT];
+    pub(crate) const ERRORS: u8 = 21;
+    pub(crate) const ALL: [u8; 11] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS, SELECT, ERRORS];
 }
 
 /// The root's kind.

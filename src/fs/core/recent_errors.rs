@@ -1,33 +1,46 @@
-//! `/err`: the full messages of each user's recent errors. If errors occurred on the reader's own connection, only
-//! those are shown, so each of a user's concurrent programs finds its own.
+//! `/err` and `/errors`: the recent errors of each user, as text and as data.
 
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::Caller;
-use blixard_text::{Refusal, one_line, time::rfc3339};
+use blixard_text::error_record::{ErrorRecord, Subject};
+use blixard_text::{Code, Refusal, time::rfc3339};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-/// Messages kept per user.
+/// Errors kept per user.
 const MESSAGES_MAX: usize = 64;
-/// Users whose messages are kept. Beyond this, the user with the least recent error is evicted.
+/// Users whose errors are kept. Beyond this, the user with the least recent error is evicted.
 const USERS_MAX: usize = 1_024;
-/// Maximum length of a message.
-const MESSAGE_BYTES_MAX: usize = 2_048;
+/// A longer message is cut.
+const MESSAGE_CHARS_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 struct UserErrors {
     last_ms: u64,
-    /// Pairs of the originating connection and the message.
-    messages: VecDeque<(String, String)>,
+    errors: VecDeque<Arc<RecentError>>,
+}
+
+#[derive(Debug)]
+struct RecentError {
+    /// Empty if the frontend does not identify it.
+    connection: String,
+    code: Code,
+    record: ErrorRecord,
 }
 
 /// The recent errors of all users.
 #[derive(Debug, Default)]
-pub(super) struct RecentErrors(Mutex<PerUser<UserErrors, USERS_MAX>>);
+pub(crate) struct RecentErrors(Mutex<PerUser<UserErrors, USERS_MAX>>);
 
 impl RecentErrors {
     /// Records an error. `now_ms` is `None` if the node's clock is unusable.
-    pub(super) fn record(&self, caller: &Caller, refusal: &Refusal, now_ms: Option<u64>) {
+    pub(super) fn record(&self, caller: &Caller, subject: Option<Subject>, refusal: &Refusal, now_ms: Option<u64>) {
+        let parts = refusal.to_message().on_one_line();
+        let whole = parts.to_string();
+        let message: String = whole.chars().take(MESSAGE_CHARS_MAX).collect();
+        let parts = if parts.is_plain() || message != whole { None } else { Some(parts) };
+
         let mut users = self.0.lock();
         let user_errors = users.touch(caller);
         // Timestamps strictly increase, even if that runs ahead of the clock, so a reader can detect a new error by
@@ -35,12 +48,16 @@ impl RecentErrors {
         user_errors.last_ms = now_ms.unwrap_or(0).max(user_errors.last_ms.saturating_add(1));
         let time =
             now_ms.map_or_else(|| format!("unknown-time-{}", user_errors.last_ms), |_| rfc3339(user_errors.last_ms));
-        if user_errors.messages.len() >= MESSAGES_MAX {
-            user_errors.messages.pop_front();
+        if user_errors.errors.len() >= MESSAGES_MAX {
+            user_errors.errors.pop_front();
         }
-        let message = one_line(&refusal.message);
-        let truncated: String = message.chars().take(MESSAGE_BYTES_MAX / 4).collect();
-        user_errors.messages.push_back((caller.from.clone(), format!("{time} {truncated}\n")));
+        let errno = refusal.code.errno_name().to_owned();
+        let record = ErrorRecord { time, errno, message, subject, parts, own: false };
+        user_errors.errors.push_back(Arc::new(RecentError {
+            connection: caller.from.clone(),
+            code: refusal.code,
+            record,
+        }));
     }
 
     /// Drops the errors of a deleted user, so that a new user with the same name does not see them.
@@ -48,17 +65,44 @@ impl RecentErrors {
         self.0.lock().forget(user);
     }
 
-    pub(super) fn text_for(&self, caller: &Caller) -> String {
-        let users = self.0.lock();
-        let Some(user_errors) = users.get(caller) else { return String::new() };
-        let is_own_connection = |from: &str| !from.is_empty() && from == caller.from;
-        let has_own_errors = user_errors.messages.iter().any(|(from, _)| is_own_connection(from));
-        user_errors
-            .messages
-            .iter()
-            .filter(|(from, _)| !has_own_errors || is_own_connection(from))
-            .map(|(_, message)| message.as_str())
-            .collect()
+    /// The text of `/err`. If errors occurred on the reader's own connection, it has only those, so each of a user's
+    /// concurrent programs finds its own.
+    pub(crate) fn text_for(&self, caller: &Caller) -> String {
+        let mut errors = self.of_user(caller);
+        if errors.iter().any(|error| error.is_own(caller)) {
+            errors.retain(|error| error.is_own(caller));
+        }
+        let mut text = String::new();
+        for error in errors {
+            let ErrorRecord { time, message, .. } = &error.record;
+            // Released clients find the message for EBUSY by this word.
+            let lacks_keyword = error.code == Code::Busy && !message.contains(Code::Busy.keyword());
+            let label = if lacks_keyword { "busy: " } else { "" };
+            text += &format!("{time} {label}{message}\n");
+        }
+        text
+    }
+
+    /// The text of `/errors`. It has those of all connections, because a browser does not choose its connection.
+    pub(crate) fn records_for(&self, caller: &Caller) -> String {
+        let mut text = String::new();
+        for error in self.of_user(caller) {
+            let record = ErrorRecord { own: error.is_own(caller), ..error.record.clone() };
+            // A record has only strings and numbers, so this cannot fail.
+            text += &serde_json::to_string(&record).unwrap_or_default();
+            text.push('\n');
+        }
+        text
+    }
+
+    fn of_user(&self, caller: &Caller) -> VecDeque<Arc<RecentError>> {
+        self.0.lock().get(caller).map(|user| user.errors.clone()).unwrap_or_default()
+    }
+}
+
+impl RecentError {
+    fn is_own(&self, caller: &Caller) -> bool {
+        !self.connection.is_empty() && self.connection == caller.from
     }
 }
 
@@ -92,11 +136,11 @@ mod tests {
         let errors = RecentErrors::default();
         let user = |n: u32| Caller { uid: Some(n), user: "none".into(), ..Caller::default() };
         for n in 0..2_000 {
-            errors.record(&user(n), &Refusal::busy("one\ntwo"), Some(u64::from(n)));
+            errors.record(&user(n), None, &Refusal::invalid("one\ntwo"), Some(u64::from(n)));
         }
         assert_eq!((0..2_000).filter(|n| !errors.text_for(&user(*n)).is_empty()).count(), USERS_MAX);
         for n in 0..100 {
-            errors.record(&user(1_999), &Refusal::busy(format!("number {n}")), Some(1_000_000 + n));
+            errors.record(&user(1_999), None, &Refusal::invalid(format!("number {n}")), Some(1_000_000 + n));
         }
         let mine = errors.text_for(&user(1_999));
         assert_eq!(mine.lines().count(), MESSAGES_MAX);
@@ -114,7 +158,7 @@ mod tests {
         let errors = RecentErrors::default();
         let ann = |from: &str| Caller { uid: Some(1), user: "ann".into(), from: from.into(), ..Caller::default() };
         for from in ["pid:1", "", "pid:2"] {
-            errors.record(&ann(from), &Refusal::busy(format!("to {from}")), Some(1));
+            errors.record(&ann(from), None, &Refusal::invalid(format!("to {from}")), Some(1));
         }
         let lines = |from| errors.text_for(&ann(from)).lines().map(|line| line[25..].to_owned()).collect::<Vec<_>>();
         assert_eq!((lines("pid:1"), lines("pid:2")), (vec!["to pid:1".to_owned()], vec!["to pid:2".to_owned()]));
@@ -122,11 +166,21 @@ mod tests {
     }
 
     #[test]
+    fn only_err_adds_the_keyword_of_ebusy() {
+        let (errors, caller) = (RecentErrors::default(), Caller::default());
+        errors.record(&caller, None, &Refusal::busy("it is stopped"), Some(0));
+        errors.record(&caller, None, &Refusal::busy("it is busy"), Some(0));
+        let lines = Vec::from_iter(errors.text_for(&caller).lines().map(|line| line[25..].to_owned()));
+        assert_eq!(lines, ["busy: it is stopped", "it is busy"]);
+        assert!(errors.records_for(&caller).contains(r#""errno":"EBUSY","message":"it is stopped""#));
+    }
+
+    #[test]
     fn a_repeated_error_changes_the_text_regardless_of_the_clock() {
         let (errors, mut before) = (RecentErrors::default(), String::new());
         let caller = Caller { uid: Some(1), user: "ann".into(), ..Caller::default() };
         for now_ms in [Some(5_000), None, Some(4_000)].into_iter().flat_map(|now_ms| [now_ms; 2 * MESSAGES_MAX]) {
-            errors.record(&caller, &Refusal::busy("as before"), now_ms);
+            errors.record(&caller, None, &Refusal::invalid("as before"), now_ms);
             let now = errors.text_for(&caller);
             assert_ne!(now, before);
             before = now;

@@ -12,13 +12,10 @@ use blixard_text::{Code, Refusal, attrs::shown};
 pub(super) fn remove(server: &Server, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {
     let (server, caller) = (server.clone(), caller.clone());
     match removal_command(&server, &caller, dir, name, directory) {
-        Err(refusal) => {
-            server.record_error_for(&caller, &refusal);
-            Completion::Now(Err(refusal))
-        }
+        Err(refusal) => Completion::Now(Err(server.record_error_at(&caller, dir, refusal))),
         Ok(command) => Completion::Later(Box::pin(async move {
             let done = server.engine().submit(Principal::User(caller.user.clone()), vec![command]).await;
-            done.map(drop).inspect_err(|refusal| server.record_error_for(&caller, refusal))
+            done.map(drop).map_err(|refusal| server.record_error_at(&caller, dir, refusal))
         })),
     }
 }

@@ -2,12 +2,13 @@
 
 use super::facts::CreationOutcome;
 use super::handles::OpenContext;
+use crate::access::confinement::with_vm_names;
 use blixard_api::call::{Line, Outcome};
 use blixard_engine::condition::is_write_blocked;
 use blixard_engine_state::call::Note;
 use blixard_engine_state::{CallId, State};
-use blixard_fs_tree::{Completion, OpenMode};
-use blixard_text::Refusal;
+use blixard_fs_tree::{Caller, Completion, OpenMode};
+use blixard_text::{Refusal, message};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -120,7 +121,7 @@ impl ReplyQueue {
     fn take(&self, count: usize) -> Option<Bytes> {
         let mut replies = self.replies.lock();
         if replies.text.is_empty() {
-            replies.render(&self.open.server.engine().state());
+            replies.render(&self.open.server.engine().state(), &self.open.caller);
         }
         let is_more_due = !replies.accepted.is_empty() || replies.writes_in_flight > 0;
         if replies.text.is_empty() && is_more_due {
@@ -136,12 +137,12 @@ impl ReplyQueue {
 
 impl Replies {
     /// Renders what is new in the oldest reply.
-    fn render(&mut self, state: &State) {
+    fn render(&mut self, state: &State, caller: &Caller) {
         let mut lines = Vec::new();
         self.is_text_disposable = false;
         if let Some((refusals, oldest)) = self.accepted.front_mut() {
             lines.extend(refusals.drain(..).map(refused_line));
-            lines.extend(oldest.new_lines(state));
+            lines.extend(oldest.new_lines(state, caller));
             if matches!(lines.last(), Some(Line::Outcome(_))) {
                 self.accepted.pop_front();
             }
@@ -177,7 +178,7 @@ impl Accepted {
         Accepted { lines, work, notes_read: 0 }
     }
 
-    fn new_lines(&mut self, state: &State) -> Vec<Line> {
+    fn new_lines(&mut self, state: &State, caller: &Caller) -> Vec<Line> {
         let mut lines = std::mem::take(&mut self.lines);
         if let Work::Call(id) | Work::Forks(id) = self.work {
             let notes = state.calls.get(id).and_then(|call| call.notes.get(self.notes_read..)).unwrap_or_default();
@@ -196,7 +197,9 @@ impl Accepted {
                 ids.iter().try_fold(Ok(()), |earlier, id| Some(earlier.and(outcome(state, *id)?)))
             }
         };
-        lines.extend(answer.map(outcome_line));
+        if let Some(answer) = answer {
+            lines.push(outcome_line(answer.map_err(|refusal| with_vm_names(state, caller, refusal))));
+        }
         lines
     }
 }
@@ -207,7 +210,7 @@ fn answer(state: &State, id: CallId) -> Option<Result<(), Refusal>> {
     }
     // The user may have to free space first.
     let vm = state.vms.get(state.calls.get(id)?.vm_to_run()?).filter(|vm| is_write_blocked(vm))?;
-    Some(Err(Refusal::timed_out(format!("vm {} is paused: {}", vm.id, vm.power.error.as_deref()?))))
+    Some(Err(Refusal::timed_out(message!("vm ", vm.id, format!(" is paused: {}", vm.power.error.as_deref()?)))))
 }
 
 fn note_line(note: &Note) -> Line {

@@ -3,10 +3,11 @@
 use super::qid::{LINK, QidParts, ROOT};
 use super::server::Server;
 use super::table::{FileContent, FileDef, KindTable, MemberScope, ObjectMeta, Subdirectory};
-use crate::access::confinement::check_visible;
+use crate::access::confinement::{check_visible, is_visible};
 use blixard_engine_state::State;
 use blixard_fs_tree::{Caller, QidPath, gone};
 use blixard_text::Refusal;
+use blixard_text::error_record::Subject;
 
 /// The entry that a qid path resolves to.
 pub(super) enum Resolved {
@@ -32,6 +33,18 @@ impl Server {
         let Some(kind) = self.layout().kind(parts.kind).filter(|_| parts.object != 0) else { return false };
         let is_call = |file: &FileDef| file.number == parts.file && matches!(file.content, FileContent::Call(_));
         kind.object_files.iter().any(is_call) && (kind.object)(state, parts.object).is_none()
+    }
+
+    /// The object that a file belongs to. It may have been deleted, or hidden from the caller, since the open.
+    pub(super) fn subject_of(&self, state: &State, caller: &Caller, file: QidPath) -> Option<Subject> {
+        let parts = QidParts::unpack(file);
+        if !parts.is_in_object() || !is_visible(state, &caller.user, file) {
+            return None;
+        }
+        let kind = self.layout().kind(parts.kind)?;
+        let name = (kind.object)(state, parts.object)?.name;
+        let entry = if kind.numbered { parts.object.to_string() } else { name.clone()? };
+        Some(Subject { path: format!("{}/{entry}", self.layout().path_of(kind)), name })
     }
 
     /// Resolves a qid path, as seen by this caller.

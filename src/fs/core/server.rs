@@ -5,6 +5,7 @@ use super::recent_errors::RecentErrors;
 use super::refused_unlinks::RefusedUnlinks;
 use super::table::Layout;
 use super::text_cache::TextCache;
+use crate::access::confinement::with_vm_names;
 use crate::access::open_quota::OpenQuota;
 use crate::forward::peer_pool::PeerPool;
 use blixard_engine::local::backup_job::PlanRequest;
@@ -13,8 +14,8 @@ use blixard_engine_services::images::ImageStore;
 use blixard_engine_services::inputs::InputStore;
 use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{Command, NodeId, Principal, State};
-use blixard_fs_tree::Caller;
 use blixard_fs_tree::sessions::Sessions;
+use blixard_fs_tree::{Caller, QidPath};
 use blixard_ninep::identity::Identity;
 use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
@@ -238,17 +239,21 @@ impl Server {
         Ok(now.max(self.state().now()))
     }
 
-    /// The text of the caller's `/err`.
-    pub(crate) fn errors_of(&self, caller: &Caller) -> String {
-        self.0.errors.text_for(caller)
+    pub(crate) fn recent_errors(&self) -> &RecentErrors {
+        &self.0.errors
     }
 
-    pub(crate) fn record_error_for(&self, caller: &Caller, refusal: &Refusal) {
+    /// Records an error at a file for the caller. Returns it as the caller is to read it, with the names of VMs.
+    pub(crate) fn record_error_at(&self, caller: &Caller, file: QidPath, refusal: Refusal) -> Refusal {
+        let state = self.state();
+        let refusal = with_vm_names(&state, caller, refusal);
         let now = self
             .engine()
             .time()
             .inspect_err(|error| blixard_util::warn!(%error, "recording an error without a timestamp"));
-        self.0.errors.record(caller, refusal, now.ok().map(|now| now.millis()));
+        let subject = self.subject_of(&state, caller, file);
+        self.0.errors.record(caller, subject, &refusal, now.ok().map(|now| now.millis()));
+        refusal
     }
 
     /// Drops everything that this node remembers about a deleted user.

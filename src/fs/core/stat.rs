@@ -34,7 +34,8 @@ pub(super) fn exact_stat(server: &Server, caller: &Caller, qid_path: QidPath) ->
     };
     let (server, caller) = (server.clone(), caller.clone());
     Completion::Later(Box::pin(async move {
-        let loaded = missing.load(&server).await.inspect_err(|refusal| server.record_error_for(&caller, refusal))?;
+        let loaded =
+            missing.load(&server).await.map_err(|refusal| server.record_error_at(&caller, qid_path, refusal))?;
         stat_in(&server, &loaded.view, &caller, qid_path).map(|(stat, _)| stat)
     }))
 }

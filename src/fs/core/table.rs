@@ -8,7 +8,7 @@ use super::verbs::Verb;
 use crate::access::privacy::{Reader, Readers};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Command, ObjectKind, Permission, State};
-use blixard_fs_tree::{Caller, Handle, OpenMode};
+use blixard_fs_tree::{Caller, Handle, OpenMode, QidPath};
 use blixard_text::Refusal;
 use blixard_text::attrs::{Attr, AttrLine};
 use blixard_util::clock::HybridTime;
@@ -222,12 +222,14 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) object: u64,
     /// The member of the object's subdirectory that an opened file belongs to; 0 for none.
     pub(crate) member: u64,
+    /// The file that the caller has named, for the record of an error.
+    pub(crate) file: QidPath,
 }
 
 impl<'a> RequestContext<'a> {
     pub(super) fn new(server: &'a Server, state: &'a Arc<State>, caller: &'a Caller, parts: QidParts) -> Self {
         let object = if parts.is_in_object() { parts.object } else { 0 };
-        RequestContext { server, state, caller, object, member: parts.member }
+        RequestContext { server, state, caller, object, member: parts.member, file: parts.pack() }
     }
 
     pub(crate) fn reader(&self) -> Reader<'a> {

@@ -3,7 +3,7 @@
 use super::table::RequestContext;
 use blixard_engine_state::{Command, Conditions};
 use blixard_text::attrs::{shown, without_list_operator};
-use blixard_text::{Attr, Refusal, unknown};
+use blixard_text::{Attr, Refusal, message, unknown};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -112,7 +112,7 @@ impl<'l> Attributes<'l> {
 
 /// Prefixes an error with the attribute's name.
 fn prefix_with_key(key: &str) -> impl Fn(Refusal) -> Refusal {
-    move |refusal| Refusal::new(refusal.code, format!("{key}=: {}", refusal.message))
+    move |refusal| Refusal::new(refusal.code, message!("{key}=: ", refusal.to_message()))
 }
 
 /// A parsed ctl line.
@@ -190,7 +190,7 @@ fn unknown_attribute(key: &str, known: &[&str], context: &str) -> Refusal {
         }
         Some(near) => format!("did you mean '{near}'?"),
         None if known.len() <= LISTED_MAX => format!("expected one of: {}", known.join(", ")),
-        None => "read the file, or the command's --help, for the list".to_owned(),
+        None => "see the file's usage, or the command's --help, for the list".to_owned(),
     };
     Refusal::invalid(format!("invalid attribute of {context} '{}': {advice}", shown(key)))
 }

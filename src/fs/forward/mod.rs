@@ -14,7 +14,7 @@ use blixard_engine_state::{DiskKey, Image, Node, NodeId, NodeRole, VmId, VolumeI
 use blixard_fs_tree::{ABORT_OFFSET, AUTH_BY_NODE, Completion, Handle, OpenMode, StreamRequest};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use peer_pool::{PeerConnection, PeerKey};
@@ -235,7 +235,12 @@ impl ForwardedFile {
     }
 
     fn refusal(&self, error: &ClientError) -> Refusal {
-        let message = format!("node '{}', which has the file, reports: {error}", self.node.name);
+        let parts = match error {
+            ClientError::Explained { record: Some(record), .. } => record.parts.clone(),
+            _ => None,
+        };
+        let (node, cause) = (&self.node.name, parts.unwrap_or_else(|| error.to_string().into()));
+        let message = message!("node '{node}', which has the file, reports: ", cause);
         match error {
             ClientError::Refused { errno } | ClientError::Explained { errno, .. } => {
                 Refusal::new(Code::from_errno(*errno).unwrap_or(Code::Fault), message)
@@ -252,7 +257,7 @@ impl ForwardedFile {
         let from = *self.cursor.lock();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let read = file.read_stream(from, count, self.read_timeout).await;
-        let data = peer.explained(read).await.map_err(|error| self.refusal(&error))?;
+        let data = peer.explained(&self.path, read).await.map_err(|error| self.refusal(&error))?;
         *self.cursor.lock() = from + data.len() as u64;
         Ok(data)
     }
@@ -275,7 +280,7 @@ impl ForwardedFile {
     async fn write(&self, offset: u64, data: Bytes) -> Result<usize, Refusal> {
         let offset = if matches!(offset, ABORT_OFFSET | CONFIRM_OFFSET) { offset } else { 0 };
         let (peer, file) = self.remote().await?;
-        peer.explained(file.write(offset, &data).await).await.map_err(|error| self.refusal(&error))?;
+        peer.explained(&self.path, file.write(offset, &data).await).await.map_err(|error| self.refusal(&error))?;
         Ok(data.len())
     }
 }
@@ -319,7 +324,7 @@ impl Handle for SeekableHandle {
             let read = async {
                 let (peer, file) = forwarded.remote().await?;
                 let read = file.read_some(offset, count, forwarded.read_timeout).await;
-                peer.explained(read).await.map_err(|error| forwarded.refusal(&error))
+                peer.explained(&forwarded.path, read).await.map_err(|error| forwarded.refusal(&error))
             };
             forwarded.open.record_error(read.await)
         }))

@@ -1,7 +1,7 @@
 //! A pool of 9P connections to other nodes, keyed by node and user. Files share a connection, so a user who opens
 //! thousands takes only one or a few of the connection slots that the peer allows this node.
 
-use blixard_ninep::client::error_log::explain;
+use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::client::{Client, ClientError, ClientFile, ClientOptions};
 use blixard_ninep::tls::revoked_nodes::RevokedNodes;
 use blixard_text::Dial;
@@ -56,13 +56,13 @@ impl PeerConnection {
     }
 
     async fn open(&self, path: &str, flags: u32) -> Result<ClientFile, Arc<ClientError>> {
-        Ok(self.explained(self.client.clone().await?.open(path, flags).await).await?)
+        Ok(self.explained(path, self.client.clone().await?.open(path, flags).await).await?)
     }
 
     /// Adds the peer's message to a refusal.
-    pub async fn explained<T>(&self, result: Result<T, ClientError>) -> Result<T, ClientError> {
+    pub async fn explained<T>(&self, path: &str, result: Result<T, ClientError>) -> Result<T, ClientError> {
         match (result, self.client.peek()) {
-            (Err(error), Some(Ok(client))) => Err(explain(client, error, Vec::new()).await),
+            (Err(error), Some(Ok(client))) => Err(explain(client, path, error, &ErrorLog::default()).await),
             (result, _) => result,
         }
     }

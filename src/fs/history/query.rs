@@ -135,7 +135,7 @@ impl Execution {
         }
         let query = Query { sql: attrs::utf8(&self.sql)?.to_owned(), viewer: viewer.clone() };
         if let Some(warning) = sql::warning(&query.sql) {
-            open.server.record_error_for(&open.caller, &Refusal::invalid(format!("warning: {warning}")));
+            open.record_unreturned(Refusal::invalid(format!("warning: {warning}")));
         }
         let text = match open.server.engine().archive() {
             None => forwarding::run_on_member(open, query.sql, format).await?,

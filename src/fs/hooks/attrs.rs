@@ -37,7 +37,7 @@ pub(super) fn usage(_state: &State) -> String {
 }
 
 pub(crate) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &[SETTABLE, &["name", "id"]].concat(), "hooks/new")?;
+    let attributes = Attributes::new(attrs, &[SETTABLE, &["name", "id"]].concat(), "a new hook")?;
     Ok(Command::HookNew {
         name: attributes.parsed("name", checked_name)?,
         changes: changes(&attributes, &HookSpec::default())?,

@@ -14,7 +14,11 @@ pub(super) fn docs() -> Vec<AttributeDoc> {
     vec![
         AttributeDoc::new("name", "NAME", "its name in a VM's hostdev=; required"),
         AttributeDoc::new("node", "NAME", "the node that has the device; required"),
-        AttributeDoc::new("usb", "VENDOR:PRODUCT", "the USB device with this id; see nodes/NAME/hostdevs"),
+        AttributeDoc::new(
+            "usb",
+            "VENDOR:PRODUCT",
+            "the USB device with this id, as the node's list of hostdevs shows it",
+        ),
         AttributeDoc::new("serial", "SERIAL", "the USB device with this serial number"),
         AttributeDoc::new("port", "BUS-PORT", "the USB device in this port, such as 1-2.3"),
         AttributeDoc::new("pci", "ADDRESS", "the PCI device at this address, with its whole IOMMU group"),

@@ -6,7 +6,7 @@ use crate::core::verbs::Attributes;
 use blixard_engine_state::schedule::JobSchedule;
 use blixard_engine_state::{Command, Guest, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, time, yes_no};
+use blixard_text::{Attr, Message, Refusal, attrs::shown, message, time, yes_no};
 
 /// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();
@@ -22,7 +22,7 @@ pub(crate) fn usage(_state: &State) -> String {
 
 /// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], mode: OpenMode) -> Result<Command, Refusal> {
-    let mut job_request = parse_job_request(request, attrs, mode, "jobs/new")?;
+    let mut job_request = parse_job_request(request, attrs, mode, "a new job")?;
     if let Some(parent) = Guest::named(&request.caller.user) {
         parent.shrink_job_defaults(request.state, &mut job_request)?;
     }
@@ -72,11 +72,16 @@ fn check_one_command(state: &State, attributes: &Attributes<'_>) -> Result<(), R
         // It stands for the image's own command.
         (Some(""), None) if image.is_some_and(|image| image.is_container()) => Ok(()),
         (Some(""), None) if let Some(name) = attributes.text("image").filter(|_| image.is_none()) => {
-            Err(Refusal::invalid(format!("invalid image={}: it was not found; see images/list", shown(name))))
+            Err(Refusal::invalid(message!(
+                format!("invalid image={}: it was not found; see ", shown(name)),
+                Message::read("images/list")
+            )))
         }
-        (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(
-            "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; read jobs/new for its usage",
-        )),
+        (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(message!(
+            "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; see ",
+            Message::read("jobs/new"),
+            " for its usage"
+        ))),
         (Some(_), Some(_)) => Err(Refusal::invalid("invalid job: give cmd= or argv=, not both")),
         (Some(_), None) | (None, Some(_)) => Ok(()),
     }

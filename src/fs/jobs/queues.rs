@@ -11,7 +11,7 @@ use blixard_api::view;
 use blixard_engine_state::queue::settings::SETTABLE;
 use blixard_engine_state::{Command, ObjectKind, Permission, QueueChanges, QueueVerb, State};
 use blixard_fs_tree::{OpenMode, gone};
-use blixard_text::{Attr, Refusal, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339};
+use blixard_text::{Attr, Message, Refusal, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -145,9 +145,15 @@ fn verb(request: &RequestContext<'_>, verb: QueueVerb) -> Result<Command, Refusa
 /// Parses a line written to `new`.
 fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let (named, set): (Vec<Attr>, Vec<Attr>) = attrs.iter().cloned().partition(|attr| attr.key == "name");
-    let attributes = Attributes::new(&named, &["name"], "jobs/queues/new")?;
+    let attributes = Attributes::new(&named, &["name"], "a new queue")?;
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
-    let missing = || Refusal::invalid("invalid queue: name= is missing; read jobs/queues/new for its usage");
+    let missing = || {
+        Refusal::invalid(message!(
+            "invalid queue: name= is missing; see ",
+            Message::read("jobs/queues/new"),
+            " for its usage"
+        ))
+    };
     let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
     if request.state.queues.id_of(&name).is_some() {
         return Err(Refusal::exists(format!(

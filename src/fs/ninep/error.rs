@@ -21,7 +21,7 @@ impl From<Refusal> for RequestError {
 }
 
 pub(super) fn frontend_error(code: Code, message: impl Into<String>) -> RequestError {
-    RequestError::Frontend(Refusal::new(code, message))
+    RequestError::Frontend(Refusal::new(code, message.into()))
 }
 
 /// The error for a failed lookup, which is incidental: shells and editors look up many names that do not exist.

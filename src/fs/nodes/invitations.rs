@@ -40,7 +40,7 @@ impl InvitationHandle {
                 "invalid text: write exactly one line per invitation; read this file for its usage",
             ));
         };
-        let attributes = Attributes::new(&line.attrs, &["role", "expires"], "nodes/new")?;
+        let attributes = Attributes::new(&line.attrs, &["role", "expires"], "an invitation")?;
         let role = attributes.parsed("role", str::parse::<NodeRole>)?.unwrap_or_default();
         let valid_ms = attributes.parsed("expires", duration::parse)?.unwrap_or(DEFAULT_EXPIRY_MS);
         let (token, secret_sha256) = self.open.server.host().invite()?;

@@ -12,7 +12,7 @@ use blixard_engine::local::plan_query::BackupsByVm;
 use blixard_engine_state::recovery::{Choices, RecoveryRequest, SavedBackup, Unsaved, runs_after_recovery};
 use blixard_engine_state::{Command, DiskKey, NodeId, OperationKind, Plan, State, Vm, VmId, VmIdentity};
 use blixard_fs_tree::{Handle, OpenMode, gone};
-use blixard_text::{Refusal, attrs::shown, comma_list, kv::KeyValues, time::rfc3339, yes_no};
+use blixard_text::{Message, Refusal, attrs::shown, comma_list, kv::KeyValues, message, time::rfc3339, yes_no};
 use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,7 +43,9 @@ pub(super) fn command(request: &RequestContext<'_>, attributes: &Attributes<'_>)
 
 fn find_vm(state: &State, name: &str) -> Result<VmId, Refusal> {
     let vm = name.parse().map_or_else(|_| state.vms.named(name), |id| state.vms.get(VmId(id)));
-    vm.map(|vm| vm.id).ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(name))))
+    vm.map(|vm| vm.id).ok_or_else(|| {
+        Refusal::not_found(message!(format!("vm '{}' was not found: see ", shown(name)), Message::read("vms/list")))
+    })
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {

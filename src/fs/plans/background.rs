@@ -3,7 +3,7 @@
 use crate::core::server::{Extension, Server};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine_state::{AccessTarget, Permission, Plan, State, UserId, VmId};
-use blixard_text::{Refusal, kv::KeyValues, time::rfc3339};
+use blixard_text::{Message, Refusal, kv::KeyValues, message, time::rfc3339};
 use blixard_util::atomic_file;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -165,7 +165,10 @@ impl BackgroundRequests {
     pub(super) fn cancel(&self, state: &State, plan: &Plan, user: &str, id: u64) -> Result<(), Refusal> {
         let records = self.records.lock();
         let Some(record) = records.iter().find(|record| record.id == id && record.is_visible(state, plan, user)) else {
-            return Err(Refusal::not_found(format!("request {id} was not found: see backups/{}/requests", plan.name)));
+            return Err(Refusal::not_found(message!(
+                "request {id} was not found: see ",
+                Message::read(format!("backups/{}/requests", plan.name))
+            )));
         };
         record.cancel.cancel();
         Ok(())

@@ -10,7 +10,7 @@ use crate::vms::attrs::parse_name;
 use blixard_engine::local::backup_job::{Action, PlanRequest};
 use blixard_engine_state::{AccessTarget, Permission, PlanId, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
-use blixard_text::{Attr, Code, Refusal, attrs, yes_no};
+use blixard_text::{Attr, Code, Message, Refusal, attrs, message, yes_no};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::{Mutex, oneshot};
@@ -114,7 +114,10 @@ fn open(
 
 fn controlled_vm<'s>(state: &'s State, user: &str, name: &str, purpose: &str) -> Result<&'s Vm, Refusal> {
     let Some(vm) = name.parse().map_or_else(|_| state.vms.named(name), |id| state.vms.get(VmId(id))) else {
-        return Err(Refusal::not_found(format!("vm '{}' was not found: see vms/list", attrs::shown(name))));
+        return Err(Refusal::not_found(message!(
+            format!("vm '{}' was not found: see ", attrs::shown(name)),
+            Message::read("vms/list")
+        )));
     };
     if !state.may(user, AccessTarget::Vm(vm.id), Permission::Control) {
         return Err(Refusal::denied(format!("no permission to {purpose} vm {name}: it belongs to '{}'", vm.owner)));

@@ -15,7 +15,7 @@ use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::comma_list;
 use blixard_text::host::HostPattern;
 use blixard_text::url_place::UrlPlace;
-use blixard_text::{Attr, Refusal};
+use blixard_text::{Attr, Message, Refusal, message};
 
 static FILES: &[FileDef] = &[
     FileDef {
@@ -184,8 +184,14 @@ fn usage(_state: &State) -> String {
 }
 
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &["name", "hosts", "query", "path"], "secrets/new")?;
-    let missing = || Refusal::invalid("invalid secret: name= is missing; read secrets/new for its usage");
+    let attributes = Attributes::new(attrs, &["name", "hosts", "query", "path"], "a new secret")?;
+    let missing = || {
+        Refusal::invalid(message!(
+            "invalid secret: name= is missing; see ",
+            Message::read("secrets/new"),
+            " for its usage"
+        ))
+    };
     let name = attributes.parsed("name", |text| blixard_text::name::check(text).map(|()| text.to_owned()))?;
     let verb = match (hosts(&attributes)?, url_place(&attributes)?) {
         (None, None) => SecretVerb::Create,

@@ -1,7 +1,7 @@
 //! The line of one object in a spec file.
 
 use blixard_engine_state::Command;
-use blixard_text::{Attr, Refusal, typography, unexpanded};
+use blixard_text::{Attr, Refusal, message, typography, unexpanded};
 
 pub(super) struct Line {
     pub(super) number: usize,
@@ -53,9 +53,9 @@ pub(super) fn unexpected(command: &Command) -> Result<Commands, Refusal> {
 }
 
 pub(super) fn refused_at(origin: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
-    let mut message = format!("{origin}: {}; nothing was done", refusal.message);
+    let mut message = message!("{origin}: ", refusal.to_message(), "; nothing was done");
     if unexpanded::has_reference(&refusal.message) {
-        message.extend(["; ", unexpanded::ADVICE]);
+        message.push(message!("; ", unexpanded::ADVICE));
     }
     Refusal::new(refusal.code, message)
 }

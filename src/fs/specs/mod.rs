@@ -15,7 +15,7 @@ use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 use blixard_util::blocking;
 use bytes::Bytes;
 use document::Document;
@@ -166,7 +166,7 @@ async fn submit(open: &OpenContext, steps: Vec<Step>) -> Result<(), Refusal> {
             let origin = step.map(|(step, _)| format!("{}: ", step.origin)).unwrap_or_default();
             let partly =
                 if rest.len() < steps.len() { "; a part of the file is in effect; apply it again" } else { "" };
-            Refusal::new(refusal.code, format!("{origin}{}{partly}", refusal.message))
+            Refusal::new(refusal.code, message!(origin, refusal.to_message(), partly))
         })?;
         rest = later;
     }

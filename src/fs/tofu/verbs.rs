@@ -15,7 +15,7 @@ use blixard_engine_state::{Command, State};
 use blixard_fs_tree::OpenMode;
 use blixard_text::attrs::shown;
 use blixard_text::time::rfc3339;
-use blixard_text::{Attr, Refusal, name, yes_no};
+use blixard_text::{Attr, Message, Refusal, message, name, yes_no};
 use blixard_util::blocking;
 use serde_json::{Value, json};
 
@@ -76,8 +76,14 @@ pub(super) fn usage(_state: &State) -> String {
 }
 
 pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let given = Attributes::new(attrs, ATTRIBUTES, "tofu/new")?;
-    let missing = || Refusal::invalid("invalid workspace: name= is missing; read tofu/new for its usage");
+    let given = Attributes::new(attrs, ATTRIBUTES, "a new workspace")?;
+    let missing = || {
+        Refusal::invalid(message!(
+            "invalid workspace: name= is missing; see ",
+            Message::read("tofu/new"),
+            " for its usage"
+        ))
+    };
     let name = given.text("name").ok_or_else(missing)?;
     name::check(name)?;
     Ok(command(name, TofuVerb::Create(changes(&given)?)))
@@ -159,7 +165,10 @@ async fn stage_rollback(
         open.server.engine().state().workspace_for(&open.caller.user, name, WorkspaceAccess::Write)?.clone();
     let versions = &workspace.versions;
     let old = by_name(versions, serial).ok_or_else(|| {
-        Refusal::not_found(format!("serial '{}' was not found: see tofu/{name}/history/list", shown(serial)))
+        Refusal::not_found(message!(
+            format!("serial '{}' was not found: see ", shown(serial)),
+            Message::read(format!("tofu/{name}/history/list"))
+        ))
     })?;
     let highest = versions.iter().map(|version| version.summary.serial).max();
     let next = highest.and_then(|highest| highest.checked_add(1));

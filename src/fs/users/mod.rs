@@ -17,7 +17,9 @@ use blixard_engine_state::{
 };
 use blixard_fs_tree::OpenMode;
 use blixard_text::attrs::{self, shown};
-use blixard_text::{Attr, Refusal, columns::Table, comma_list, kv::KeyValues, name, size, time::rfc3339, yes_no};
+use blixard_text::{
+    Attr, Message, Refusal, columns::Table, comma_list, kv::KeyValues, message, name, size, time::rfc3339, yes_no,
+};
 use blixard_util::clock::system_millis;
 
 /// The attributes of `set`.
@@ -346,9 +348,11 @@ fn usage(_state: &State) -> String {
 }
 
 pub(super) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &[["name"].as_slice(), SETTABLE].concat(), "users/new")?;
+    let attributes = Attributes::new(attrs, &[["name"].as_slice(), SETTABLE].concat(), "a new user")?;
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
-    let missing = || Refusal::invalid("invalid user: name= is missing; read users/new for its usage");
+    let missing = || {
+        Refusal::invalid(message!("invalid user: name= is missing; see ", Message::read("users/new"), " for its usage"))
+    };
     let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
     let role = attributes.parsed("role", str::parse)?.unwrap_or(Role::Viewer);
     let uid = attributes.number("uid")?;

@@ -8,7 +8,7 @@ use blixard_engine_state::attr_table::syntax::parse_address;
 use blixard_engine_state::vm::spec::DISK_IMAGE_MEMORY_BYTES;
 use blixard_engine_state::{Command, SpecChanges, State, Vm, VmId, VmSpec, VmVerb};
 use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Refusal, attrs::shown, name, yes_no};
+use blixard_text::{Attr, Message, Refusal, attrs::shown, message, name, yes_no};
 
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
@@ -36,11 +36,11 @@ pub(crate) fn usage(state: &State) -> String {
 
 /// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, ATTRIBUTES, "vms/new")?;
+    let attributes = Attributes::new(attrs, ATTRIBUTES, "a new VM")?;
     let name = attributes.parsed("name", parse_name)?;
-    let image = attributes
-        .text("image")
-        .ok_or_else(|| Refusal::invalid("invalid VM: image= is missing; read vms/new for the available images"))?;
+    let image = attributes.text("image").ok_or_else(|| {
+        Refusal::invalid(message!("invalid VM: image= is missing; see ", Message::read("images/list")))
+    })?;
     let mut spec = VmSpec::default();
     if request.state.images.named(image).is_some_and(|image| image.disk.is_some()) {
         spec.memory_bytes = DISK_IMAGE_MEMORY_BYTES;
@@ -109,7 +109,9 @@ pub(crate) fn snapshot_path<'s, 't>(request: &RequestContext<'s>, from: &'t str)
         _ => vm.parse().map_or_else(|_| state.vms.named(vm), |id| state.vms.get(VmId(id))),
     };
     let found = found.filter(|vm| request.reader().sees(state, vm.id));
-    let vm = found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found: see vms/list", shown(vm))))?;
+    let vm = found.ok_or_else(|| {
+        Refusal::not_found(message!(format!("vm '{}' was not found: see ", shown(vm)), Message::read("vms/list")))
+    })?;
     Ok((vm, name))
 }
 

@@ -11,7 +11,7 @@ use blixard_engine_hypervisor::{HypervisorError, Screen};
 use blixard_engine_state::VmId;
 use blixard_engine_state::archive::session::Session;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -61,11 +61,9 @@ async fn with_screen<T>(
     let has_display = render::vm(&open.request(&open.server.state()))?.effective_spec().has_display();
     let instance = open.server.host().instance(id);
     let result = match instance.as_deref().and_then(|instance| instance.screen()) {
-        _ if !has_display => {
-            Err(Refusal::busy(format!("vm {id} has no display (busy): set display=vnc and restart it")))
-        }
+        _ if !has_display => Err(Refusal::busy(message!("vm ", id, " has no display: set display=vnc and restart it"))),
         Some(screen) => request(screen).await.map_err(|error| Refusal::fault(error.to_string())),
-        None => Err(Refusal::busy(format!("the display of vm {id} is busy: no real guest is running; start it"))),
+        None => Err(Refusal::busy(message!("the display of vm ", id, " is busy: no real guest is running; start it"))),
     };
     open.record_error(result)
 }

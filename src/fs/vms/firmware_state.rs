@@ -11,7 +11,7 @@ use blixard_engine::local::vm_disks::{FIRMWARE_STATE_BYTES_MAX, FirmwareState};
 use blixard_engine_state::VmId;
 use blixard_engine_state::operation::check_replaceable;
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
-use blixard_text::{Refusal, size};
+use blixard_text::{Refusal, message, size};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -76,9 +76,10 @@ fn is_complete(kind: FirmwareState, bytes: &[u8]) -> Result<bool, Refusal> {
 /// Refuses a write to a VM of a kernel image at once, however short the write is.
 fn check_has_firmware(open: &OpenContext) -> Result<(), Refusal> {
     match open.server.state().vms.get(VmId(open.object)) {
-        Some(vm) if !vm.boot.has_firmware() => Err(Refusal::invalid(format!(
-            "invalid write: vm {} has a kernel image, and so no UEFI variables or TPM",
-            vm.id
+        Some(vm) if !vm.boot.has_firmware() => Err(Refusal::invalid(message!(
+            "invalid write: vm ",
+            vm.id,
+            " has a kernel image, and so no UEFI variables or TPM"
         ))),
         _ => Ok(()),
     }
@@ -94,8 +95,10 @@ async fn replace(open: &OpenContext, kind: FirmwareState, store: &[u8]) -> Resul
     let disks = open.server.host().disks();
     match disks.filter(|_| vm.boot.has_firmware() && vm.disk_node() == Some(open.server.node())) {
         Some(disks) => disks.replace_firmware_state(id, kind, store).await,
-        None => Err(Refusal::invalid(format!(
-            "invalid write: vm {id} needs a disk image, and a disk on a node; start it or write its disk first"
+        None => Err(Refusal::invalid(message!(
+            "invalid write: vm ",
+            id,
+            " needs a disk image, and a disk on a node; start it or write its disk first"
         ))),
     }
 }

@@ -4,7 +4,7 @@ use super::attrs::parse_name;
 use crate::core::verbs::Attributes;
 use blixard_api::view;
 use blixard_engine_state::VmVerb;
-use blixard_text::{Refusal, kv::KeyValues, name, percent, size};
+use blixard_text::{Message, Refusal, kv::KeyValues, message, name, percent, size};
 
 pub(super) fn verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     let node = attributes.parsed("node", |text| name::check(text).map(|()| text.to_owned()))?;
@@ -26,8 +26,13 @@ fn whole_mebibytes(bytes: u64) -> String {
 }
 
 pub(super) fn move_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
-    let missing =
-        || Refusal::invalid("invalid move: storage= is missing; see storage/list, or 'migrate' for another node");
+    let missing = || {
+        Refusal::invalid(message!(
+            "invalid move: storage= is missing; see ",
+            Message::read("storage/list"),
+            ", or 'migrate' for another node"
+        ))
+    };
     Ok(VmVerb::Move {
         storage: attributes.parsed("storage", parse_name)?.ok_or_else(missing)?,
         volume: attributes.parsed("volume", parse_name)?,

@@ -8,13 +8,14 @@
 
 use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::{OpenContext, not_open_for, slice};
+use crate::core::qid::{QidParts, kind};
 use crate::core::replaceable::WritePosition;
 use crate::core::server::{Extension, Server};
 use crate::core::table::{BlobFile, RequestContext};
 use blixard_engine_state::vm::check_takes_userdata;
 use blixard_engine_state::{Command, Conditions, Principal, State, VmId, VmVerb};
 use blixard_fs_tree::{Caller, Completion, Handle, OpenMode, gone};
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 use blixard_userdata::{self as userdata, Userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
@@ -95,7 +96,7 @@ impl Drafts {
             let mut close_error = timeout(LOCK_TIMEOUT, lock.lock()).await.map_err(|_| still_open(*vm))?;
             if let Some(error) = close_error.take() {
                 let advice = "write userdata again, or repeat the command to use the previous user data";
-                return Err(Refusal::new(error.code, format!("VM {vm} was not started: {error}; {advice}")));
+                return Err(Refusal::new(error.code, message!("VM ", *vm, " was not started: {error}; {advice}")));
             }
         }
         Ok(())
@@ -127,7 +128,7 @@ impl Drafts {
 }
 
 fn still_open(vm: VmId) -> Refusal {
-    Refusal::busy(format!("VM {vm} is busy: its userdata is still being written; close the file and retry"))
+    Refusal::busy(message!("VM ", vm, " is busy: its userdata is still being written; close the file and retry"))
 }
 
 fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
@@ -240,7 +241,8 @@ impl Draft {
     /// Records the outcome for `err` and for the next `start`, and releases the lock.
     fn finish(mut self, server: &Server, outcome: Result<(), Refusal>) {
         if let Err(error) = &outcome {
-            server.record_error_for(&self.caller, error);
+            let directory = QidParts::new(kind::VMS, 0, self.vm.0).pack();
+            server.record_error_at(&self.caller, directory, error.clone());
         }
         if let Some(mut close_error) = Pin::new(&mut self.lock).take_output() {
             *close_error = outcome.err();

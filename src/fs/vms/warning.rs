@@ -108,7 +108,7 @@ fn unmet_constraint(state: &State, vm: &Vm) -> Option<String> {
         let name = wanted.node.as_ref().map(|name| format!(" '{name}'")).unwrap_or_default();
         let arch = wanted.arch.as_ref().map(|arch| format!(" of arch={arch}")).unwrap_or_default();
         let (labels, remedy) = match wanted.labels.join(",") {
-            none if none.is_empty() => (none, "see nodes/list"),
+            none if none.is_empty() => (none, "see the list of nodes"),
             labels => (format!(" with labels={labels}"), "labels= selects nodes, and 'set labels=' removes it"),
         };
         format!("there is no node{name}{arch}{labels}, so the VM cannot start: {remedy}")
@@ -122,7 +122,9 @@ fn unreachable_hostdevs(state: &State, vm: &Vm) -> Option<String> {
     let names = vm.spec.hostdevs.join(",");
     let has_all = |node: NodeId| vm.spec.hostdevs.iter().all(|name| state.hostdevs.selector(name, node).is_some());
     if !state.nodes.iter().any(|node| has_all(node.id)) {
-        return Some(format!("no node has every device of hostdev={names}, so the VM cannot start: see hostdevs/list"));
+        return Some(format!(
+            "no node has every device of hostdev={names}, so the VM cannot start: see the list of hostdevs"
+        ));
     }
     let node = state.nodes.get(vm.power.node?).filter(|node| vm.has_local_disk() && !has_all(node.id))?;
     Some(format!(

@@ -25,7 +25,7 @@ pub(crate) fn attribute_docs() -> [AttributeDoc; 11] {
             ..AttributeDoc::new("protect", "yes|no", "whether deleting it and replacing its data are refused")
         },
         AttributeDoc::new("owner", "USER", "admins only"),
-        AttributeDoc::new("storage", "NAME", "see storage/list"),
+        AttributeDoc::new("storage", "NAME", "the storage that holds it"),
         AttributeDoc::new(
             "data",
             "later|restore",

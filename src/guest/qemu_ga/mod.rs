@@ -67,7 +67,7 @@ impl From<QemuGaError> for ClientError {
             QemuGaError::Unsupported(_) => Code::Unsupported,
             _ => Code::Fault,
         };
-        ClientError::Explained { errno: code.errno(), message: error.to_string() }
+        ClientError::explained(code.errno(), error.to_string())
     }
 }
 

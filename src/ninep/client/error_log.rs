@@ -1,57 +1,152 @@
-//! Recovers the server's message for an errno from `/err`.
+//! Recovers the server's message for a refused request. 9P2000.L itself carries only an errno.
 
 use super::{Client, ClientError};
-use blixard_text::Code;
+use blixard_text::error_record::ErrorRecord;
+use blixard_text::{Code, older_messages};
 
-/// Reads `/err`, which has the user's own error messages, newest last. 9P2000.L itself carries only an errno.
-pub async fn read_error_log(client: &Client) -> Vec<u8> {
-    // A server without this file reports errnos only.
-    client.read_all("err").await.unwrap_or_default()
+/// The user's recent errors at one moment, a line each and newest last.
+#[derive(Default)]
+pub struct ErrorLog {
+    text: String,
+    /// False for `err`, which is all that an older node has.
+    has_records: bool,
 }
 
-/// Adds the message to the error if `/err` has gained one since `before`.
-pub async fn explain(client: &Client, error: ClientError, before: Vec<u8>) -> ClientError {
-    let ClientError::Refused { errno } = error else { return error };
-    match find_error_message(
-        errno,
-        &String::from_utf8_lossy(&before),
-        &String::from_utf8_lossy(&read_error_log(client).await),
-    ) {
-        Some(message) => ClientError::Explained { errno, message: message.to_owned() },
-        None => error,
+impl ErrorLog {
+    pub async fn read(client: &Client) -> ErrorLog {
+        let (bytes, has_records) = match client.read_all("errors").await {
+            Ok(bytes) => (bytes, true),
+            // A server with neither file reports errnos only.
+            Err(ClientError::Refused { .. }) => (client.read_all("err").await.unwrap_or_default(), false),
+            Err(_connection_failed) => return ErrorLog::default(),
+        };
+        ErrorLog { text: String::from_utf8_lossy(&bytes).into_owned(), has_records }
+    }
+
+    /// The record of an error at this path whose message is known already.
+    pub fn record_of(&self, path: &str, message: &str) -> Option<ErrorRecord> {
+        let mut records = self.text.lines().rev().filter_map(parse);
+        records.find(|record| record.message == message && may_concern(record, path))
+    }
+
+    /// The lines that `before` lacks.
+    fn since(&self, before: &ErrorLog) -> &str {
+        if let Some(new) = self.text.strip_prefix(&before.text) {
+            return new;
+        }
+        // The server drops the oldest lines when there are too many.
+        let last_known = before.text.lines().last().filter(|line| !line.is_empty());
+        match last_known.and_then(|line| self.text.rsplit_once(line)) {
+            Some((_, new)) => new,
+            None => &self.text,
+        }
     }
 }
 
-/// The newest message that is not in `before` and fits the errno. The same user may have caused other errors meanwhile.
-fn find_error_message<'t>(errno: i32, before: &str, now: &'t str) -> Option<&'t str> {
-    // The server drops the oldest lines when there are too many.
-    let known = before.lines().last().filter(|known| !known.is_empty());
-    let after_known = || known.and_then(|known| now.rsplit_once(known)).map_or(now, |(_, new)| new);
-    let new = now.strip_prefix(before).unwrap_or_else(after_known);
-    let word = Code::from_errno(errno).map_or("", Code::keyword);
-    // Each line is a timestamp and a message; a server may omit the timestamp.
-    let message = |line: &'t str| match line.split_once(' ') {
-        Some((time, message)) if time.ends_with('Z') => message,
-        _ => line,
+/// Adds the message to an error at `path`, if the log has gained one since `before`.
+pub async fn explain(client: &Client, path: &str, error: ClientError, before: &ErrorLog) -> ClientError {
+    let ClientError::Refused { errno } = error else { return error };
+    let now = ErrorLog::read(client).await;
+    let new_lines = now.since(before);
+    let explained = if now.has_records {
+        find_record(errno, path, new_lines).map(|record| ClientError::Explained {
+            errno,
+            message: record.message.clone(),
+            record: Some(Box::new(record)),
+        })
+    } else {
+        find_older_message(errno, new_lines).map(|message| ClientError::explained(errno, message))
     };
-    new.lines().rev().map(message).find(|message| !message.is_empty() && message.contains(word))
+    explained.unwrap_or(error)
+}
+
+/// The user's other programs, and other requests on this connection, may have failed meanwhile.
+fn find_record(errno: i32, path: &str, lines: &str) -> Option<ErrorRecord> {
+    let errno_name = Code::from_errno(errno)?.errno_name();
+    let mut records = Vec::from_iter(lines.lines().filter_map(parse));
+    // Not every transport identifies its connection.
+    if records.iter().any(|record| record.own) {
+        records.retain(|record| record.own);
+    }
+    records.into_iter().rfind(|record| record.errno == errno_name && may_concern(record, path))
+}
+
+fn parse(line: &str) -> Option<ErrorRecord> {
+    serde_json::from_str(line).ok()
+}
+
+fn may_concern(record: &ErrorRecord, path: &str) -> bool {
+    record.subject.as_ref().is_none_or(|subject| subject.may_have(path))
+}
+
+/// The newest line of `err` that fits the errno, without its time.
+fn find_older_message(errno: i32, lines: &str) -> Option<&str> {
+    for line in lines.lines().rev() {
+        // A server may omit the time.
+        let message = match line.split_once(' ') {
+            Some((time, message)) if time.ends_with('Z') => message,
+            _ => line,
+        };
+        if !message.is_empty() && older_messages::fits_errno(message, errno) {
+            return Some(message);
+        }
+    }
+    None
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn log(text: &str) -> ErrorLog {
+        ErrorLog { text: text.to_owned(), has_records: false }
+    }
+
+    fn line(errno: &str, subject: &str, own: bool) -> String {
+        let subject = serde_json::json!({ "path": subject, "name": null });
+        let message = format!("{errno} of {}", subject["path"].as_str().unwrap());
+        let record =
+            serde_json::json!({ "time": "", "errno": errno, "message": message, "subject": subject, "own": own });
+        format!("{record}\n")
+    }
+
     #[test]
-    fn the_message_matching_the_errno_is_chosen() {
-        let before = "2026-01-01T00:00:00.000Z busy with something\n";
-        let now = format!(
-            "{before}2026-01-01T00:00:01.000Z vm 7 was not found\n2026-01-01T00:00:02.000Z invalid verb 'fly'\n"
-        );
-        let message = |errno| find_error_message(errno, before, &now);
-        assert_eq!(message(Code::NotFound.errno()), Some("vm 7 was not found"));
-        assert_eq!(message(Code::Invalid.errno()), Some("invalid verb 'fly'"));
-        assert_eq!(message(Code::Busy.errno()), None, "that message predates the command");
-        assert_eq!(find_error_message(Code::Busy.errno(), "", before), Some("busy with something"));
-        assert_eq!(find_error_message(Code::Busy.errno(), before, before), None);
+    fn concurrent_requests_get_their_own_messages() {
+        let lines = [line("EBUSY", "vms/1", true), line("EIO", "vms/1", true), line("EBUSY", "vms/2", true)].concat();
+        let message = |code: Code, path| find_record(code.errno(), path, &lines).map(|record| record.message);
+        assert_eq!(message(Code::Busy, "vms/1/ctl").unwrap(), "EBUSY of vms/1");
+        assert_eq!(message(Code::Fault, "vms/1/disk").unwrap(), "EIO of vms/1");
+        assert_eq!(message(Code::Busy, "vms/2/ctl").unwrap(), "EBUSY of vms/2");
+        assert_eq!((message(Code::Fault, "vms/2/disk"), message(Code::Busy, "vms/3/ctl")), (None, None));
+    }
+
+    #[test]
+    fn another_connections_error_is_taken_only_if_this_one_has_none() {
+        let foreign = line("EBUSY", "vms/1", false);
+        assert!(find_record(Code::Busy.errno(), "vms/1/ctl", &foreign).is_some());
+        let both = line("EIO", "vms/1", true) + &foreign;
+        assert_eq!(find_record(Code::Busy.errno(), "vms/1/ctl", &both), None);
+    }
+
+    #[test]
+    fn a_later_releases_parts_leave_the_plain_message() {
+        let record = r#"{"time":"","errno":"EBUSY","message":"m","subject":null,"parts":[{"new":1}],"own":true}"#;
+        let record = find_record(Code::Busy.errno(), "ctl", record).unwrap();
+        assert_eq!((record.message.as_str(), record.parts), ("m", None));
+    }
+
+    #[test]
+    fn an_older_nodes_message_is_chosen_by_its_keyword() {
+        let before = log("2026-01-01T00:00:00.000Z busy with something\n");
+        let now = log(&format!(
+            "{}2026-01-01T00:00:01.000Z vm 7 was not found\n2026-01-01T00:00:02.000Z invalid verb 'fly'\n",
+            before.text
+        ));
+        let message = |code: Code| find_older_message(code.errno(), now.since(&before));
+        assert_eq!(message(Code::NotFound), Some("vm 7 was not found"));
+        assert_eq!(message(Code::Invalid), Some("invalid verb 'fly'"));
+        assert_eq!(message(Code::Busy), None, "that message predates the command");
+        assert_eq!(find_older_message(Code::Busy.errno(), before.since(&log(""))), Some("busy with something"));
+        assert_eq!(find_older_message(Code::Busy.errno(), before.since(&before)), None);
     }
 }

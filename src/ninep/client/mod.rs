@@ -28,6 +28,7 @@ use super::identity::{Identity, IdentityError};
 use super::linux::{Attributes, getattr, mode, open};
 use super::tls::revoked_nodes::RevokedNodes;
 use super::{MSIZE_MAX, MSIZE_MIN, NOFID, NumericId, Qid, Reply, Request, VERSION_L, sockets, tls};
+use blixard_text::error_record::ErrorRecord;
 use blixard_text::{Code, Dial};
 use connection::Connection;
 use std::io;
@@ -73,9 +74,9 @@ pub enum ClientError {
     /// The server returned an errno.
     #[error("{}", errno_text(*.errno))]
     Refused { errno: i32 },
-    /// The server returned an errno with an error message.
+    /// The server returned an errno with an error message. The record has that message as data.
     #[error("{message}")]
-    Explained { errno: i32, message: String },
+    Explained { errno: i32, message: String, record: Option<Box<ErrorRecord>> },
     /// The request timed out. It may have taken effect, or may still do so.
     #[error("the server did not reply within {} s", .0.as_secs())]
     TimedOut(Duration),
@@ -97,6 +98,11 @@ impl From<Malformed> for ClientError {
 }
 
 impl ClientError {
+    /// A refusal whose message is only text.
+    pub fn explained(errno: i32, message: impl Into<String>) -> ClientError {
+        ClientError::Explained { errno, message: message.into(), record: None }
+    }
+
     /// Whether the server refused the request with this code.
     pub fn is_refused_with(&self, code: Code) -> bool {
         matches!(self, ClientError::Refused { errno } | ClientError::Explained { errno, .. } if *errno == code.errno())

@@ -17,7 +17,7 @@ async fn refusal_explains_why_no_command_can_run() {
         assert!(refusal.code == code && refusal.message.contains(reason), "{refusal:?}");
         assert!(cluster.read("err").await.trim_end().ends_with(&refusal.message));
     };
-    assert_refused(Code::Busy, "is not running").await;
+    assert_refused(Code::Busy, "VM 1 has never started; start it with 'echo start > vms/1/ctl'").await;
 
     cluster.write("vms/1/ctl", "start").await.unwrap();
     report(VmReport::Started { pid: 7 }).await;

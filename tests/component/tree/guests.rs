@@ -65,7 +65,7 @@ async fn a_guest_sees_only_itself_and_its_children() {
     let (cluster, agent) = family().await;
     cluster.write("jobs/new", "cmd=true").await.unwrap();
     agent.write("jobs/new", "cmd=true image=tiny").await.unwrap();
-    assert_eq!(agent.list("self/.."), "version events err sync me select vms jobs self");
+    assert_eq!(agent.list("self/.."), "version events err sync me select errors vms jobs self");
     assert_eq!(agent.list("vms"), "new list json events 1 3 agent agent-3");
     assert_eq!(agent.list("jobs"), "new events 2");
     assert!(cluster.read("vms/list").await.contains("other"));

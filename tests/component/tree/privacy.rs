@@ -73,8 +73,8 @@ async fn anonymous_callers_see_only_states() {
     let cluster = populated().await;
     let files = readable(&cluster, NONE).await;
     let names: BTreeSet<&str> = files.iter().map(|(path, _)| path.rsplit('/').next().unwrap()).collect();
-    let expected = "README apply awake call clock ctl dial err events json list me new ready schema state status \
-                    sync version wait";
+    let expected = "README apply awake call clock ctl dial err errors events json list me new ready schema state \
+                    status sync version wait";
     assert_eq!(names, expected.split(' ').collect());
     for (path, text) in &files {
         assert!(["deploy", "hunter2", "owner ann"].iter().all(|word| !text.contains(word)), "{path}: {text}");

@@ -181,7 +181,7 @@ async fn audit_log_has_accepted_and_rejected_commands() {
     cluster.write("vms/1/ctl", "pause").await.unwrap_err();
     let log = cluster.read("log").await;
     assert!(log.lines().any(|l| l.contains("vms/new name=web image=tiny")), "{log}");
-    assert!(log.lines().any(|l| l.contains("vms/1 pause") && l.contains("busy")), "{log}");
+    assert!(log.lines().any(|l| l.contains("vms/1 pause") && l.contains("result=Busy")), "{log}");
     let last = cluster.engine.state().seq();
     let handle = cluster.open_rw("log");
     write(&*handle, format!("from={last}")).await.unwrap();

@@ -3,7 +3,7 @@
 use super::harness::{Cluster, blocks, read_all, resolve, write};
 use blixard::engine::state::{Command, Role, VmId};
 use blixard::fs::tree::{Caller, Credential, DirEntry, FileKind, OpenMode, QidPath, Tree};
-use blixard::text::Code;
+use blixard::text::{Code, Message, Refusal};
 use std::collections::BTreeSet;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: true };
@@ -18,6 +18,7 @@ const TABLE: &str = "
 /README             r   r   r   r   r
 /version            r   r   r   r   r
 /err                r   r   r   r   r
+/errors             r   r   r   r   r
 /sync               r   r   r   r   r
 /me                 r   r   r   r   r
 /schema             r   r   r   r   r
@@ -364,7 +365,7 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     assert_eq!(
         only(names(QidPath::ROOT, 0, 99)),
-        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "select", "vms"]
+        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "select", "errors", "vms"]
     );
     let vms = cluster.find("vms").unwrap();
     let visible = only(names(vms, 0, 99));
@@ -394,6 +395,22 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     assert_eq!(cluster.server.stat(&con, vms).unwrap(), before);
     cluster.write("vms/1/ctl", "set name=shop").await.unwrap();
     assert_ne!(cluster.server.stat(&con, vms).unwrap().version, before.version, "a name in it has changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_names_only_the_vms_that_its_reader_sees() {
+    let cluster = populated().await;
+    let refusal = Refusal::busy(Message::join([1, 2, 3].map(Message::vm), " and "));
+    for (uid, expected) in [(0, "busy: web and 2 and anns\n"), (1003, "busy: web and 2 and 3\n")] {
+        let caller = cluster.caller(uid);
+        cluster.server.record_error(&caller, &refusal);
+        let read = async |path| {
+            let text = read_all(&*cluster.open(&caller, path, READ).unwrap().handle).await.unwrap();
+            String::from_utf8(text).unwrap()
+        };
+        assert!(read("err").await.ends_with(expected), "{uid}");
+        assert_eq!(read("errors").await.contains("anns"), uid == 0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,7 +95,7 @@ impl Cluster {
         let before = self.state.workspaces.clone();
         let result = self.submit(user(by), tofu(verb));
         if let Err(refusal) = &result {
-            assert!(refusal.message.contains(refusal.code.keyword()), "{refusal}");
+            assert!(refusal.code == Code::Busy || refusal.message.contains(refusal.code.keyword()), "{refusal}");
             assert_eq!(self.state.workspaces, before);
         }
         let in_use: BTreeSet<u64> = self.state.workspaces.iter().flat_map(|workspace| workspace.blobs()).collect();

@@ -205,8 +205,12 @@ fn check_err_file(client: &mut impl Client, before: &[u8], code: Code, expected_
         return Err("/err has no new entry".to_owned());
     }
     let err = String::from_utf8(err).unwrap();
-    check_message(err.lines().last().unwrap_or_default(), code, expected_text)
-        .map_err(|reason| format!("/err: {reason}"))
+    let line = err.lines().last().unwrap_or_default();
+    // Released clients find the message for an errno by its keyword.
+    if !line.contains(code.keyword()) {
+        return Err(format!("/err: '{line}' lacks the errno keyword '{}'", code.keyword()));
+    }
+    check_message(line, expected_text).map_err(|reason| format!("/err: {reason}"))
 }
 
 fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> Result<(), String> {
@@ -232,7 +236,7 @@ fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> 
         return Err(format!("errno {errno}, expected {} ({code:?}): {message:?}", code.errno()));
     }
     if let Some(message) = &message {
-        check_message(message, code, &expected_text)?;
+        check_message(message, &expected_text)?;
     }
     if case.in_err_file {
         check_err_file(client, &before, code, &expected_text)?;
@@ -240,12 +244,7 @@ fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> 
     Ok(())
 }
 
-/// Checks that a message has the expected text, and the keyword by which the `blixard` command finds it in `/err`.
-fn check_message(message: &str, code: Code, expected_text: &str) -> Result<(), String> {
-    let word = code.keyword();
-    if !message.contains(word) {
-        return Err(format!("'{message}' lacks the errno keyword '{word}'"));
-    }
+fn check_message(message: &str, expected_text: &str) -> Result<(), String> {
     if !message.contains(expected_text) {
         return Err(format!("'{message}' does not contain '{expected_text}'"));
     }

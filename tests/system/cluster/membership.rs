@@ -197,10 +197,11 @@ fn last_voter_leaves_after_the_others_are_promoted() {
 fn change_that_would_lose_the_quorum_is_refused() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    let id = nodes[0].new_object("vms/new", "image=tiny").unwrap();
+    let id = nodes[0].new_object("vms/new", "image=tiny name=web").unwrap();
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     let owner = nodes[0].value(&format!("vms/{id}/status"), "node").unwrap();
-    assert_refused(&nodes[0], &format!("nodes/{owner}/ctl"), "remove\n", Errno::BUSY, "drain it first");
+    let reason = "it has the VMs web; drain it first";
+    assert_refused(&nodes[0], &format!("nodes/{owner}/ctl"), "remove\n", Errno::BUSY, reason);
     nodes[2].kill();
     wait_for("gamma to be declared lost", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     assert_eq!(nodes[0].value("status", "nodes").unwrap(), "2 up of 3");

@@ -140,7 +140,7 @@ fn invalid_userdata_changes_nothing_and_is_reported() {
     node.write(path, "#cloud-config\na: 1\npackages: [nginx").unwrap();
     assert_eq!(node.read(path), valid);
     assert!(node.read("err").lines().last().unwrap().contains("invalid YAML"), "{}", node.read("err"));
-    assert!(fails(&node, "blixard start web").contains("VM 1 was not started: invalid userdata: line"));
+    assert!(fails(&node, "blixard start web").contains("VM web was not started: invalid userdata: line"));
     assert_eq!(succeeds(&node, "blixard start web"), "web running\n");
 }
 

@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 pub type TreeEntry = (PathBuf, Metadata);
 
 /// Files whose contents depend on the time, the caller or earlier requests. The second list applies under `nodes/`.
-const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync", "metrics"];
+const VOLATILE: &[&str] = &["clock", "me", "err", "errors", "log", "sync", "metrics"];
 const VOLATILE_NODE_FILES: &[&str] = &["json", "local", "sessions", "stats", "status", "usage"];
 
 /// A node with one of everything: a running VM, one never started, a deleted one, a pool, users and a hostdev.
@@ -309,6 +309,7 @@ fn every_file_follows_its_format() {
                 assert!(text.lines().count() == 1 && text.starts_with(first), "{path:?}: {text}");
             }
             "err" | "timed-log" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
+            "errors" => text.lines().for_each(|line| drop(serde_json::from_str::<serde_json::Value>(line).unwrap())),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
             "ctl" | "call" | "new" | "save" | "restore" | "source" | "dial" | "apply" | "select" => {
                 assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}")

@@ -30,6 +30,21 @@ fn the_snapshots_example_reports_on_each_tagged_vm() {
 }
 
 #[tokio::test]
+async fn concurrent_refusals_on_one_connection_get_their_own_messages() {
+    let node = simulated();
+    let cluster = Cluster::connect(&node.dial()).await.unwrap();
+    let numbers = 1..=8;
+    for _ in numbers.clone() {
+        cluster.create_vm(&["image=tiny", "memory=64M"]).await.unwrap();
+    }
+    let writes = numbers.map(async |id| (id, cluster.write(&format!("vms/{id}/ctl"), format!("verb{id}\n")).await));
+    for (id, outcome) in futures::future::join_all(writes).await {
+        let Err(Error::Refused { message: Some(message), .. }) = outcome else { panic!("{outcome:?}") };
+        assert!(message.starts_with(&format!("invalid verb 'verb{id}'")), "VM {id}: {message}");
+    }
+}
+
+#[tokio::test]
 async fn errors_are_typed_and_events_resume() {
     let node = simulated();
     let nodes = node.dial();

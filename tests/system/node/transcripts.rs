@@ -46,6 +46,11 @@ fn a_script_gets_the_reply_to_each_write() {
 }
 
 #[test]
+fn each_client_states_an_error_in_its_own_terms() {
+    run_transcript(&simulated(), "bash", "errors.sh");
+}
+
+#[test]
 fn habits_from_other_tools_work_or_get_a_tip() {
     run_transcript(&simulated(), "bash", "other-tools.sh");
 }

@@ -38,7 +38,7 @@ $ ctl desk kill; blixard console desk
 blixard: ...not running...
 [exit 1]
 $ blixard exec desk -- true
-blixard: ...is not running...
+blixard: VM desk is stopped; start it with 'blixard start desk'
 [exit 125]
 
 # The port of a deleted VM is free when the command returns.

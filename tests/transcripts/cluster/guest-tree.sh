@@ -1,6 +1,6 @@
 $ launch agent disk=8M node=alpha tree=children tags=prod; ctl agent 'set node='; inside() { guest $1 "cd /n/blixard; $2"; }
 $ inside agent 'ls | xargs; grep ^name self/status; echo set memory=1G >self/ctl || tail -1 err'
-err events jobs me select self sync version vms
+err errors events jobs me select self sync version vms
 name agent
 ...Permission denied
 ...a guest may use only snapshot, remove-snapshot, stop and kill on itself

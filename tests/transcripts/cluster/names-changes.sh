@@ -15,7 +15,7 @@ $ blixard snapshot create site warm --memory >/dev/null; blixard fork site/warm 
 https://81-2.apps.example
 This name is private. ...
 $ fails blixard set a.copy host=shop.example; fails as bob new vms image=tiny host=bob.example
-... host=shop.example exists already on vm 1 (site)
+... host=shop.example exists already on vm site
 ... no permission...host=...
 
 # A browser, through beta.

@@ -21,4 +21,4 @@ hello
 $ falls_asleep site; blixard suspend site; get site.apps.example; fails blixard exec -n site -- true; clean_up
 site suspended
 The VM is not running.
-... is not running ...
+blixard: VM site is suspended; start it with 'blixard start site'

@@ -55,7 +55,7 @@ async fn follow_page(session: &Session<'_>, page: &Page) -> Infallible {
             }
             Ok(())
         };
-        if let Err(error) = session.explained(show_until_outdated).await {
+        if let Err(error) = session.explained(path, show_until_outdated).await {
             let document = Document { error: Some(format!("{path}: {error}")), ..Document::new(path, b"") };
             session.cluster.send_modify(|cluster| cluster.document = document);
             let _ = timeout(RETRY_DELAY, changed()).await;

@@ -5,7 +5,7 @@ use crate::top::model::row::{Kind, PerKind};
 use crate::top::model::view::Focus;
 use blixard_api::lines;
 use blixard_api::view::ClusterStatus;
-use blixard_ninep::client::error_log::{explain, read_error_log};
+use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::client::{Client, ClientError};
 use blixard_text::Code;
 use serde::de::DeserializeOwned;
@@ -65,11 +65,15 @@ impl<'a> Session<'a> {
         self.confined_to.is_some()
     }
 
-    /// Adds the server's message to a refusal of `work`.
-    pub async fn explained<T>(&self, work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-        let errors_before = read_error_log(self.client).await;
+    /// Adds the server's message to a refusal of `work`, which reads this path.
+    pub async fn explained<T>(
+        &self,
+        path: &str,
+        work: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        let errors_before = ErrorLog::read(self.client).await;
         match work.await {
-            Err(error) => Err(explain(self.client, error, errors_before).await),
+            Err(error) => Err(explain(self.client, path, error, &errors_before).await),
             done => done,
         }
     }

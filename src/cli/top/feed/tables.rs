@@ -48,7 +48,7 @@ pub async fn follow(session: &Session<'_>, kind: Kind) -> Infallible {
 async fn reload(session: &Session<'_>, kind: Kind) -> Result<(), ClientError> {
     let mut table = Table { is_loaded: true, ..Table::default() };
     match &session.confined_to {
-        None => session.explained(read_list(session, kind, &mut table)).await?,
+        None => session.explained(&kind.path(), read_list(session, kind, &mut table)).await?,
         Some(vms) if kind == Kind::Vms => table.extend(kind, read_rows(session, kind, vms).await?),
         Some(_) => table.error = Some(format!("you are confined to certain VMs, and cannot see {}", kind.path())),
     }

@@ -50,5 +50,5 @@ async fn write_file(guest: &GuestClient, dir: &str, dir_bytes: u64, secret: &Att
 }
 
 fn refused(message: String) -> ClientError {
-    ClientError::Explained { errno: Code::Fault.errno(), message }
+    ClientError::explained(Code::Fault.errno(), message)
 }

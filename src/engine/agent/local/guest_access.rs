@@ -9,7 +9,7 @@ use blixard_engine_state::vm::service_state;
 use blixard_engine_state::{Guest, Vm, VmId};
 use blixard_guest::client::GuestClient;
 use blixard_guest::qemu_ga::QemuGa;
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl GuestAccess for Agent {
             // A restarted daemon serves the tree before it has adopted its running VMs.
             let instance = shared.instances.wait_for(vm).await;
             instance.guest().await.map_err(|error| match error {
-                HypervisorError::Gone => Refusal::busy(format!("busy: VM {vm} has stopped")),
+                HypervisorError::Gone => Refusal::busy(message!("VM ", vm, " has stopped")),
                 other => Refusal::fault(other.to_string()),
             })
         })
@@ -72,7 +72,13 @@ impl GuestAccess for Agent {
                 })
             };
             timeout(PREPARE_TIMEOUT, until(&self.0.engine, || !is_preparing())).await.map_err(|_| {
-                Refusal::busy(format!("busy: VM {id} is preparing its image or volumes; vms/{id}/ready waits for that"))
+                Refusal::busy(message!(
+                    "VM ",
+                    id,
+                    " is preparing its image or volumes; ",
+                    Message::read(format!("vms/{id}/ready")),
+                    " waits for that"
+                ))
             })?;
             if current().is_some_and(|vm| vm.spec.has_tree()) {
                 // `set tree=` may have just returned. The VM's status has any failure.

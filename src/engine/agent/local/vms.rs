@@ -6,7 +6,7 @@ use blixard_engine::local::vm_disks::VmDisks;
 use blixard_engine::local::{LocalVms, PortCheck, StatLines};
 use blixard_engine_hypervisor::{Console, ConsoleLog, HypervisorError, Instance};
 use blixard_engine_state::VmId;
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ impl LocalVms for Agent {
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
         let instance = self.0.instances.get(vm);
         Box::pin(async move {
-            let not_running = || Refusal::busy(format!("console busy: vm {vm} is not running; start it"));
+            let not_running = || Refusal::busy(message!("VM ", vm, " is not running, and so has no console"));
             instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
                 HypervisorError::Gone => not_running(),
                 other => Refusal::fault(other.to_string()),

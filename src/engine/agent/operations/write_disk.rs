@@ -204,7 +204,7 @@ async fn until_cancelled(volumes: &Volumes, key: DiskKey) -> Result<()> {
     loop {
         changes.mark_seen();
         current(volumes, key)?;
-        changes.changed().await.map_err(Refusal::again)?;
+        changes.changed().await.map_err(|stopped| Refusal::again(stopped.to_string()))?;
     }
 }
 

@@ -4,7 +4,7 @@ use crate::AgentShared;
 use blixard_engine::local::Awake;
 use blixard_engine_state::vm::check_wake;
 use blixard_engine_state::{Command, Principal, Vm, VmId, VmReport};
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -120,7 +120,7 @@ async fn wake(shared: &AgentShared, id: VmId) -> Result<(), Refusal> {
             }
             Some(vm) if vm.is_falling_asleep() || vm.power.is_waking() => {
                 if state.is_on_lost_node(vm) {
-                    return Err(Refusal::new(Code::HostDown, format!("the node of VM {id} is lost")));
+                    return Err(Refusal::new(Code::HostDown, message!("the node of VM ", id, " is lost")));
                 }
                 changes.changed().await.map_err(|_| Refusal::new(Code::HostDown, "the node is shutting down"))?;
             }

@@ -5,7 +5,7 @@ use blixard_engine::ChunkReader;
 use blixard_engine_state::operation::disk_job_text;
 use blixard_engine_state::{Disk, DiskJob, DiskKey, SnapshotId, Vm, VmId, VolumeReport};
 use blixard_engine_volumes::{Access, Companion, Layout, Reader, Result, Transfer, VolumeError, VolumeRef};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use std::sync::Arc;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 
@@ -42,7 +42,7 @@ impl Volumes {
                 return Ok((vm, guard));
             }
             drop(guard);
-            changes.changed().await.map_err(Refusal::again)?;
+            changes.changed().await.map_err(|stopped| Refusal::again(stopped.to_string()))?;
         }
     }
 
@@ -98,7 +98,7 @@ impl Volumes {
                 vm.check_not_failed_clone()?;
                 if let Some(job) = disk_job_text(&vm).filter(|_| at.is_none()) {
                     return Err(
-                        Refusal::busy(format!("the disk of vm {id} is busy: it is {job}; wait for that")).into()
+                        Refusal::busy(message!("the disk of vm ", id, " is busy: it is {job}; wait for that")).into()
                     );
                 }
                 Ok(Some(self.pin(id, at).await?.1))

@@ -4,12 +4,12 @@ use super::source::{Chunk, Source};
 use super::store::ImageStore;
 use blixard_engine::ChunkReader;
 use blixard_engine_state::VmId;
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use futures::{StreamExt, stream};
 
 pub(super) async fn open(store: &ImageStore, vm: VmId, name: &str) -> Result<Source, Refusal> {
     let owner = store.engine.state().vms.get(vm).cloned();
-    let owner = owner.ok_or_else(|| Refusal::not_found(format!("vm {vm} was not found")))?;
+    let owner = owner.ok_or_else(|| Refusal::not_found(message!("vm ", vm, " was not found")))?;
     let reader = store.disks.export_snapshot(vm, owner.ready_snapshot(name)?.id).await?;
     let reader = reader.ok_or_else(|| Refusal::invalid("invalid from=: the disk of a simulated VM holds no data"))?;
     let total_bytes = reader.length();

@@ -6,7 +6,7 @@ use crate::schedule::cron;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::{EventKind, ObjectKind, PlanId, Reply, Subject, Vm, VmDraft, VmId, VmTransition};
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -171,7 +171,7 @@ fn set(tx: &mut Transaction<'_>, plan: &mut Plan, changes: &PlanChanges, event: 
     PlanSpec::ATTRIBUTES.apply(&mut plan.spec, changes);
     plan.spec.check()?;
     if let Some(node) = changes.node.as_ref().filter(|node| tx.state.nodes.named(node).is_none()) {
-        return Err(Refusal::not_found(format!("node '{node}' was not found: see nodes/list")));
+        return Err(Refusal::not_found(message!("node '{node}' was not found: see ", Message::read("nodes/list"))));
     }
     for secret in changes.password.iter().chain(&changes.credentials).filter(|secret| !secret.is_empty()) {
         tx.state.secret_for(tx.user(), secret)?;

@@ -19,7 +19,7 @@ use crate::attr_table::Heir;
 use crate::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
 use crate::{ActualState, NamedVolume, PlanId, RecoveryState, State, Vm, VmSpec};
-use blixard_text::{Refusal, attrs::shown};
+use blixard_text::{Message, Refusal, attrs::shown, message};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -273,7 +273,12 @@ impl Plans {
     }
 
     pub fn named(&self, name: &str) -> Result<&Plan, Refusal> {
-        let missing = || Refusal::not_found(format!("plan '{}' was not found: see backups/list", shown(name)));
+        let missing = || {
+            Refusal::not_found(message!(
+                format!("plan '{}' was not found: see ", shown(name)),
+                Message::read("backups/list")
+            ))
+        };
         self.iter().find(|plan| *plan.name == *name).ok_or_else(missing)
     }
 

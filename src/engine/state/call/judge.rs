@@ -11,7 +11,7 @@ use crate::{
     ActualState, CallId, Command, DesiredState, NodeId, NodeScheduleState, OperationId, OperationKind, PlanId,
     PlanVerb, SnapshotId, SnapshotPhase, State, Vm, VmId, VmReport, VolumeId,
 };
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 
 pub(super) enum Progress {
     Pending,
@@ -50,7 +50,7 @@ impl Judge<'_> {
                 VmGoal::Stopped { .. } | VmGoal::Quiet | VmGoal::Restarted | VmGoal::SnapshotReleased(_) => {
                     Ok(Progress::Reached)
                 }
-                _ => Err(Refusal::not_found(format!("vm {id} was deleted first"))),
+                _ => Err(Refusal::not_found(message!("vm ", id, " was deleted first"))),
             };
         };
         match goal {

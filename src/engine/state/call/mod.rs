@@ -166,7 +166,8 @@ impl Call {
     }
 
     fn fail(&mut self, failure: Refusal) {
-        self.failure.get_or_insert(failure);
+        // A node that has loaded a snapshot must have the same state as one that has not.
+        self.failure.get_or_insert(failure.without_parts());
     }
 }
 

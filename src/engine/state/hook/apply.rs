@@ -4,7 +4,7 @@ use super::{Content, Failure, FailureAction, Hook, HookChanges, HookSpec, HookVe
 use crate::support::message::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::{AccessTarget, EventKind, HookId, ObjectKind, Permission, Reply, Subject};
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use std::sync::Arc;
 
 /// Every event is compared with every hook, and each hook has a connection and a reserved part of the spool.
@@ -54,7 +54,7 @@ fn insert(
     if let Some(name) = name {
         name::check(name)?;
         if tx.state.hooks.named(name).is_some() {
-            return Err(Refusal::exists(format!("hook '{name}' exists already; write set to hooks/{name}/ctl")));
+            return Err(Refusal::exists(format!("hook '{name}' exists already; 'set' changes it")));
         }
     }
     let spec = changed_spec(tx, owner, &HookSpec { secret: unchecked_secret, ..HookSpec::default() }, changes)?;
@@ -102,7 +102,7 @@ fn changed_spec(tx: &Transaction<'_>, owner: &str, old: &HookSpec, changes: &Hoo
 }
 
 pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -> Result<Reply, Refusal> {
-    let not_found = || Refusal::not_found(format!("hook {id} was not found: see hooks/list"));
+    let not_found = || Refusal::not_found(message!("hook {id} was not found: see ", Message::read("hooks/list")));
     let mut hook = Hook::clone(tx.state.hooks.get(id).ok_or_else(not_found)?);
     if verb.is_report() {
         tx.require_agent()?;
@@ -165,7 +165,8 @@ pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -
 
 fn spool_test(tx: &mut Transaction<'_>, hook: &mut Hook) -> Result<(), Refusal> {
     if hook.paused {
-        return Err(Refusal::busy(format!("hook {} is busy: it is paused; resume it first", hook.id)));
+        let (id, remedy) = (hook.id, Message::write(format!("hooks/{}/ctl", hook.id), "resume"));
+        return Err(Refusal::busy(message!("hook {id} is paused; resume it with ", remedy)));
     }
     if !hook.spool.has_room(tx.state.hooks.backlog()) {
         return Err(Refusal::no_space("no capacity: the hook's spool is full; write retry, or purge to empty it"));

@@ -1,7 +1,7 @@
 //! The settings of a hook, and their limits.
 
 use blixard_text::attrs::quote;
-use blixard_text::{Refusal, duration, yes_no};
+use blixard_text::{Message, Refusal, duration, message, yes_no};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -109,9 +109,11 @@ impl HookSpec {
     /// Checks the limits. The tree checks the syntax of the URL and the patterns, because a later release may accept
     /// more. No message quotes the URL: refusals appear in the audit trail.
     pub(super) fn check(&self) -> Result<(), Refusal> {
-        let problem = if self.url.is_empty() {
-            "invalid hook: url= is missing; read hooks/new for its usage".to_owned()
-        } else if self.url.len() > URL_BYTES_MAX {
+        if self.url.is_empty() {
+            let usage = Message::read("hooks/new");
+            return Err(Refusal::invalid(message!("invalid hook: url= is missing; see ", usage, " for its usage")));
+        }
+        let problem = if self.url.len() > URL_BYTES_MAX {
             format!("invalid url=: the limit is {URL_BYTES_MAX} bytes")
         } else if !(1..=PATTERNS_MAX).contains(&self.events.len())
             || self.events.iter().any(|pattern| pattern.len() > PATTERN_BYTES_MAX)

@@ -8,7 +8,7 @@ use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::Transaction;
 use crate::{ANONYMOUS_USER, EventKind, Node, NodeId, ObjectKind, Reply, State, Subject, Vm};
 use blixard_text::attrs::shown;
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use imbl::OrdMap;
 
 /// A look-up by name scans them.
@@ -99,7 +99,9 @@ fn checked_users(state: &State, users: &[String]) -> Result<Vec<String>, Refusal
 }
 
 fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
-    let missing = || Refusal::not_found(format!("node '{}' was not found: see nodes/list", shown(node)));
+    let missing = || {
+        Refusal::not_found(message!(format!("node '{}' was not found: see ", shown(node)), Message::read("nodes/list")))
+    };
     state.nodes.named(node).ok_or_else(missing)
 }
 
@@ -151,8 +153,9 @@ fn resolve_pci(
 ) -> Result<Selector, Refusal> {
     let functions = || inventory.iter().filter(|device| device.bus == Bus::Pci);
     let Some(named) = functions().find(|device| device.address == address) else {
-        return Err(Refusal::not_found(format!(
-            "pci={address} was not found on node '{node}': see nodes/{node}/hostdevs"
+        return Err(Refusal::not_found(message!(
+            "pci={address} was not found on node '{node}': see ",
+            Message::read(format!("nodes/{node}/hostdevs"))
         )));
     };
     if named.iommu_group.is_none() {
@@ -187,11 +190,11 @@ fn check_not_needed(state: &State, new: &Hostdev, node: &Node) -> Result<(), Ref
     if let Some(vm) = state.hostdev_claimant(&new.name, node.id) {
         // The replacement may be what a failed VM's next retry needs.
         if vm.power.is_active() || !is_replaced {
-            return Err(Refusal::busy(format!(
-                "hostdev '{}' is busy: {} holds it on node '{}'; stop that VM first",
-                new.name,
-                vm.display_name(),
-                node.name
+            let (name, node) = (&new.name, &node.name);
+            return Err(Refusal::busy(message!(
+                "hostdev '{name}' is busy: vm ",
+                vm.id,
+                " holds it on node '{node}'; stop that VM first"
             )));
         }
     }
@@ -210,8 +213,9 @@ fn check_not_needed(state: &State, new: &Hostdev, node: &Node) -> Result<(), Ref
 }
 
 fn busy(hostdev: &Hostdev, vm: &Vm, reason: &str) -> Refusal {
-    let (name, vm) = (&hostdev.name, vm.display_name());
-    Refusal::busy(format!("hostdev '{name}' is busy: {vm} {reason}; write 'set hostdev-={name}' to that VM first"))
+    let name = &hostdev.name;
+    let remedy = Message::write(format!("vms/{}/ctl", vm.id), format!("set hostdev-={name}"));
+    Refusal::busy(message!("hostdev '{name}' is busy: vm ", vm.id, " {reason}; take it away with ", remedy))
 }
 
 fn check_no_overlap(state: &State, new: &Hostdev, node: &Node) -> Result<(), Refusal> {

@@ -2,8 +2,8 @@
 
 use super::{HostDevice, Hostdev, Selector};
 use crate::NodeId;
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -32,8 +32,12 @@ impl Hostdevs {
     }
 
     pub(super) fn existing(&self, name: &str) -> Result<&Hostdev, Refusal> {
-        self.named(name)
-            .ok_or_else(|| Refusal::not_found(format!("hostdev '{}' was not found: see hostdevs/list", shown(name))))
+        self.named(name).ok_or_else(|| {
+            Refusal::not_found(message!(
+                format!("hostdev '{}' was not found: see ", shown(name)),
+                Message::read("hostdevs/list")
+            ))
+        })
     }
 
     /// The node's last report; empty without one.

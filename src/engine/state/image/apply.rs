@@ -128,7 +128,7 @@ pub(crate) fn import_image(
 fn importing_node(tx: &Transaction<'_>, source: &ImageSource) -> Result<NodeId, Refusal> {
     let ImageSource::Snapshot { vm: id, name } = source else { return Ok(tx.cx.node) };
     let vm = tx.state.vms.existing(*id)?;
-    tx.check_permission(AccessTarget::Vm(*id), Permission::Control, format_args!("vm {id}"))?;
+    tx.check_vm_permission(*id, Permission::Control)?;
     if vm.boot.is_container() {
         return Err(Refusal::invalid("invalid from=: the VM of a container image cannot become an image; clone it"));
     }

@@ -15,7 +15,7 @@ use crate::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_SNAPSHOTS, RULES_VOLUME
 use crate::support::message::truncate_message;
 use crate::{DiskImage, Firmware, Image, NodeId, VmId};
 use blixard_text::attrs::{quote, shown};
-use blixard_text::{Refusal, name, size};
+use blixard_text::{Message, Refusal, message, name, size};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -166,7 +166,11 @@ impl Image {
     pub(super) fn check_ready(&self) -> Result<(), Refusal> {
         let name = &self.name;
         if self.import.as_ref().is_some_and(Import::is_active) {
-            return Err(Refusal::busy(format!("image '{name}' is busy importing: read images/{name}/wait first")));
+            return Err(Refusal::busy(message!(
+                "image '{name}' is busy importing: read ",
+                Message::read(format!("images/{name}/wait")),
+                " first"
+            )));
         }
         match self.failure() {
             Some(reason) => Err(Refusal::invalid(format!("invalid image={name}: it has failed: {reason}"))),

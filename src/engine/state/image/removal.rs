@@ -6,13 +6,13 @@ use crate::transaction::Transaction;
 use crate::vm::image_names::refers_to_image;
 use crate::volume::named::{VolumeOrigin, VolumeTask};
 use crate::{EventKind, Image, Reply, Vm};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use std::collections::BTreeSet;
 
 pub(crate) fn delete_image(tx: &mut Transaction<'_>, image_name: &str) -> Result<Reply, Refusal> {
     let image = tx.state.images.existing(image_name)?;
     if let Some(vm) = tx.state.vms.iter().find(|vm| vm.uses_image(image_name)) {
-        return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
+        return Err(Refusal::busy(message!("image '{image_name}' is busy: vm ", vm.id, " uses it")));
     }
     if image.disk.is_some() || image.snapshot_being_imported().is_some() {
         // A drain may have been waiting for a copy of it, or for its import.

@@ -2,8 +2,8 @@
 
 use crate::transaction::Transaction;
 use crate::{AccessTarget, Permission, State, Vm, VmId, VmSpec};
-use blixard_text::Refusal;
 use blixard_text::host::{self, HTTP_PORT, HTTPS_PORT};
+use blixard_text::{Refusal, message};
 
 /// What a name leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub(crate) fn check_hosts(tx: &Transaction<'_>, old: Option<&VmSpec>, new: &VmSp
     for name in new.serving.hosts.iter().filter(|name| old.is_none_or(|old| !old.serving.hosts.contains(name))) {
         tx.check_permission(AccessTarget::Cluster, Permission::Administer, "host=")?;
         if let Some(other) = tx.state.vms.with_host(name) {
-            return Err(Refusal::exists(format!("host={name} exists already on {}", other.display_name())));
+            return Err(Refusal::exists(message!("host={name} exists already on vm ", other.id)));
         }
         if tx.state.dashboard_names().any(|dashboard| dashboard == name) {
             return Err(Refusal::exists(format!("host={name} exists already as the name of a dashboard")));

@@ -11,7 +11,7 @@ pub(super) fn check_control(tx: &Transaction<'_>, id: JobId) -> Result<(), Refus
 /// Controlling a job that runs inside an existing VM also controls that VM, so the user must still have that right.
 pub(super) fn check_target_vm_access(tx: &Transaction<'_>, vm: Option<VmId>) -> Result<(), Refusal> {
     match vm.filter(|vm| tx.state.vms.get(*vm).is_some()) {
-        Some(vm) => tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}")),
+        Some(vm) => tx.check_vm_permission(vm, Permission::Control),
         None => Ok(()),
     }
 }

@@ -5,7 +5,7 @@ use super::lifecycle::{apply_job_change, store_job};
 use super::spec::VM_JOB_MEMORY_BYTES_MIN;
 use crate::transaction::Transaction;
 use crate::{EventKind, Image, Isolation, Job, JobId, JobSpec};
-use blixard_text::{Refusal, size};
+use blixard_text::{Message, Refusal, message, size};
 
 /// Allocates a job ID if the queue has capacity.
 pub(super) fn new_job_id(tx: &mut Transaction<'_>, queue: &str, owner: &str) -> Result<JobId, Refusal> {
@@ -37,7 +37,9 @@ pub(super) fn check_job_environment(tx: &Transaction<'_>, spec: &JobSpec) -> Res
         (Some(_), false) => {
             Err(Refusal::invalid(format!("invalid job: vm= requires isolation=shared, not {}", spec.isolation)))
         }
-        (Some(vm), true) if tx.state.vms.get(vm).is_none() => Err(Refusal::not_found(format!("vm {vm} was not found"))),
+        (Some(vm), true) if tx.state.vms.get(vm).is_none() => {
+            Err(Refusal::not_found(message!("vm ", vm, " was not found")))
+        }
         (Some(_), true) => Ok(()),
     }
 }
@@ -69,9 +71,10 @@ fn check_job_image(tx: &Transaction<'_>, spec: &JobSpec) -> Result<(), Refusal> 
             tx.state.images.check_ready(image).and(tx.state.images.check_container_kernel(image))
         }
         Some(image) => tx.state.images.check_ready(image),
-        None if boots_vm => {
-            Err(Refusal::invalid(format!("invalid job: isolation={} requires image=; see images/list", spec.isolation)))
-        }
+        None if boots_vm => Err(Refusal::invalid(message!(
+            format!("invalid job: isolation={} requires image=; see ", spec.isolation),
+            Message::read("images/list")
+        ))),
         None => Ok(()),
     }
 }

@@ -19,8 +19,8 @@ use crate::network::named_hosts;
 use crate::scheduler::capacity::capacity_freed;
 use crate::transaction::Transaction;
 use crate::{
-    AccessTarget, Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport,
-    JobRequest, JobStopReason, JobVerb, NodeId, Permission, Reply,
+    Conditions, EventKind, EvictedJob, InputMode, InputPart, InputStep, Job, JobId, JobInput, JobReport, JobRequest,
+    JobStopReason, JobVerb, NodeId, Permission, Reply,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
@@ -42,7 +42,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
     named_hosts::check_job(tx.state, &spec)?;
     if let Some(vm) = spec.vm {
-        tx.check_permission(AccessTarget::Vm(vm), Permission::Control, format_args!("vms/{vm}"))?;
+        tx.check_vm_permission(vm, Permission::Control)?;
     }
     tx.state.check_may_queue(user, &spec, spec.count.unwrap_or(1).into())?;
     tx.state.jobs.check_quota(user, &spec)?;
@@ -127,7 +127,7 @@ fn job_with_input(tx: &Transaction<'_>, id: JobId) -> Result<(Job, JobInput), Re
     check_control(tx, id)?;
     check_target_vm_access(tx, vm)?;
     let Some(job) = job.filter(|job| !job.state.is_final()) else {
-        return Err(Refusal::busy(format!("job {id} cannot accept input (busy): it has finished")));
+        return Err(Refusal::busy(format!("job {id} cannot accept input: it has finished")));
     };
     let has_input = job.spec.input != InputMode::None;
     if let Some(array) = job.array_parent().filter(|_| has_input) {
@@ -138,7 +138,7 @@ fn job_with_input(tx: &Transaction<'_>, id: JobId) -> Result<(Job, JobInput), Re
     // The parent of an array has no stop reason: it ends when its members have.
     let has_array_failed = has_input && job.array.is_some() && tx.state.jobs.input(id).is_none();
     if has_array_failed || job.stop_reason == Some(JobStopReason::InputFailed) {
-        return Err(Refusal::busy(format!("job {id} cannot accept input (busy): an earlier write has failed it")));
+        return Err(Refusal::busy(format!("job {id} cannot accept input: an earlier write has failed it")));
     }
     let Some(input) = tx.state.jobs.inputs.get(&id).cloned() else {
         return Err(Refusal::invalid(format!(

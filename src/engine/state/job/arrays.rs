@@ -234,7 +234,7 @@ pub(super) fn retry_array(tx: &mut Transaction<'_>, array: &mut Job) -> Result<J
     existing.iter().filter(ended).for_each(|job| members.add_outcome(job.state));
     let unfinished: Vec<JobId> = existing.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
     if unfinished.is_empty() {
-        return Err(Refusal::busy(format!("no job of array {} can be retried (busy)", array.id)));
+        return Err(Refusal::busy(format!("no job of array {} can be retried", array.id)));
     }
     tx.state.jobs.dependents.extend(unfinished.iter().map(|job| (*job, array.id)));
     array.wait_again(members, u32::try_from(unfinished.len()).unwrap_or(u32::MAX));

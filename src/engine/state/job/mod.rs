@@ -423,15 +423,14 @@ impl Job {
     /// finished ones is ignored.
     pub(super) fn retry(&mut self, unmet: u32, now: HybridTime) -> Result<JobChange, Refusal> {
         match self.state {
-            JobState::Succeeded => Err(Refusal::busy(format!(
-                "job {} cannot be retried (busy): it has succeeded; create a new job",
-                self.id
-            ))),
+            JobState::Succeeded => {
+                Err(Refusal::busy(format!("job {} cannot be retried: it has succeeded; create a new job", self.id)))
+            }
             state if !state.is_final() => {
                 Err(Refusal::busy(format!("job {} is busy: it is {state}; wait for it or cancel it", self.id)))
             }
             _ if self.spec.deadline_ms.is_some_and(|deadline| deadline <= now.millis()) => Err(Refusal::busy(format!(
-                "job {} cannot be retried (busy): its deadline has passed; create a new job",
+                "job {} cannot be retried: its deadline has passed; create a new job",
                 self.id
             ))),
             _ => {

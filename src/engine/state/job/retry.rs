@@ -33,7 +33,7 @@ pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> R
         && job.state.may_be_retried()
     {
         return Err(Refusal::busy(format!(
-            "job {} cannot be retried yet (busy): its dependency, job {first}, was cancelled before it started; \
+            "job {} cannot be retried yet: its dependency, job {first}, was cancelled before it started; \
              retry that job first",
             job.id
         )));
@@ -61,7 +61,7 @@ pub(super) fn check_input_is_kept(tx: &Transaction<'_>, job: &Job) -> Result<(),
             _ if job.array.is_some() || job.was_cancelled_by_dependency() => "came too late, or is no longer stored",
             _ => "was evicted to make space for other jobs",
         };
-        let message = format!("job {} cannot be retried (busy): its input {fate}; create a new job", job.id);
+        let message = format!("job {} cannot be retried: its input {fate}; create a new job", job.id);
         return Err(Refusal::busy(message));
     }
     match jobs.get(holder) {

@@ -71,7 +71,7 @@ fn check_has_input(tx: &Transaction<'_>, job: &Job) -> Result<(), Refusal> {
     };
     if lacks_input {
         return Err(Refusal::busy(format!(
-            "job {holder} cannot be retried (busy): it was cancelled before its input had arrived, or that was not \
+            "job {holder} cannot be retried: it was cancelled before its input had arrived, or that was not \
              kept; delete it, retry again, and then submit it anew"
         )));
     }

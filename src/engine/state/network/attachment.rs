@@ -3,7 +3,7 @@
 use crate::transaction::Transaction;
 use crate::{Nodes, ObjectKind, State, Vm, VmId, VmSpec, Vms};
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, Underlay};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use std::sync::Arc;
 
 /// A pool with fewer addresses is host-local by default: its nodes would take too many of them.
@@ -44,10 +44,10 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
     if let Attachment::Bridge(bridge) = new.attachment()
         && let Some(vm) = state.vms.in_pool(new).find(|vm| !vm.spec.publish.is_empty() && vm.spec.pool() == new.name())
     {
-        return Err(Refusal::invalid(format!(
-            "invalid bridge={bridge}: vm {} publishes ports, which guests on a host's bridge cannot; clear its \
-             publish= first",
-            vm.id
+        return Err(Refusal::invalid(message!(
+            "invalid bridge={bridge}: vm ",
+            vm.id,
+            " publishes ports, which guests on a host's bridge cannot; clear its publish= first"
         )));
     }
     let [old_mtu, new_mtu] = [old, new].map(|pool| pool.mtu().unwrap_or(ETHERNET_MTU));
@@ -62,7 +62,9 @@ pub(super) fn check_change(state: &State, old: &Pool, new: &Pool) -> Result<(), 
         return Ok(());
     };
     match state.vms.in_pool(new).find(|vm| vm.power.is_active()) {
-        Some(vm) => Err(Refusal::busy(format!("the pool '{}' is busy: vm {} runs and {reason}", new.name(), vm.id))),
+        Some(vm) => {
+            Err(Refusal::busy(message!(format!("the pool '{}' is busy: vm ", new.name()), vm.id, " runs and {reason}")))
+        }
         None => Ok(()),
     }
 }

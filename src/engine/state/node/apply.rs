@@ -18,9 +18,9 @@ use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, los
 use crate::volume::search;
 use crate::{
     AccessTarget, Conditions, EventKind, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb,
-    OvercommitRatios, Permission, Reply, VmDraft, operation, recovery,
+    OvercommitRatios, Permission, Reply, VmDraft, VmId, operation, recovery,
 };
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use blixard_util::mutants::{Mutant, injected};
 
 /// The fields of [`crate::Command::NodeUp`].
@@ -81,7 +81,7 @@ pub(crate) fn node_verb(
     let node = node_to_change(tx, id, conditions)?;
     match verb {
         NodeVerb::Promote | NodeVerb::Demote if node.role == NodeRole::Worker => Err(Refusal::busy(format!(
-            "node '{}' cannot change its role (busy): a worker has no Raft log; remove it and invite it as a \
+            "node '{}' cannot change its role: a worker has no Raft log; remove it and invite it as a \
              learner",
             node.name
         ))),
@@ -189,22 +189,31 @@ pub(crate) fn set_node(
 
 pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply, Refusal> {
     check_majority_without(tx, node)?;
-    let placed: Vec<String> = tx.state.vms.on_node(node.id).map(|vm| vm.id.to_string()).take(9).collect();
+    let placed: Vec<VmId> = tx.state.vms.on_node(node.id).map(|vm| vm.id).take(9).collect();
     if !placed.is_empty() {
         let advice = match node.is_live() {
             true => "drain it first",
             false => "use 'forget' if it is permanently gone; otherwise bring it back and drain it",
         };
-        return Err(Refusal::busy(format!("node '{}' is busy: it has vms {}; {advice}", node.name, placed.join(" "))));
+        let (name, vms) = (&node.name, Message::join(placed, ", "));
+        return Err(Refusal::busy(message!("node '{name}' is busy: it has the VMs ", vms, "; {advice}")));
     }
     if tx.state.jobs.on_node(node.id).next().is_some() {
         return Err(Refusal::busy(format!("node '{}' is busy: it is running jobs; drain it first", node.name)));
     }
     if let Some(vm) = tx.state.vms.migrating_to(node.id).next() {
-        return Err(Refusal::busy(format!("node '{}' is busy: vm {} is migrating to it; drain it", node.name, vm.id)));
+        return Err(Refusal::busy(message!(
+            format!("node '{}' is busy: vm ", node.name),
+            vm.id,
+            " is migrating to it; drain it"
+        )));
     }
     if let Some(vm) = tx.state.recovering_to(node.id).first() {
-        return Err(Refusal::busy(format!("node '{}' is busy: vm {} is being recovered onto it", node.name, vm.id)));
+        return Err(Refusal::busy(message!(
+            format!("node '{}' is busy: vm ", node.name),
+            vm.id,
+            " is being recovered onto it"
+        )));
     }
     if let Some(volume) = tx.state.volumes.on_node(node.id).next() {
         return Err(Refusal::busy(format!(

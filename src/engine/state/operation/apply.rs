@@ -9,7 +9,7 @@ use crate::{
     DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
     Reply, State, VmDraft, VmId, VmSpec, VmTransition, Work, recovery,
 };
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use serde::{Deserialize, Serialize};
 
 /// An operation whose data a client moves.
@@ -57,8 +57,9 @@ pub(crate) fn create_operation(tx: &mut Transaction<'_>, request: &OperationRequ
 
 pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: OperationVerb) -> Result<Reply, Refusal> {
     let record = tx.state.operations.get(id);
-    let record =
-        record.ok_or_else(|| Refusal::not_found(format!("operation {id} was not found: see operations/list")))?;
+    let record = record.ok_or_else(|| {
+        Refusal::not_found(message!("operation {id} was not found: see ", Message::read("operations/list")))
+    })?;
     tx.check_permission(record.subject(), Permission::Control, format_args!("operation {id}"))?;
     if let Some(volume) = record.busy_volume(tx.state).cloned() {
         if verb != OperationVerb::Cancel {
@@ -71,8 +72,8 @@ pub(crate) fn operation_verb(tx: &mut Transaction<'_>, id: OperationId, verb: Op
             (OperationVerb::Cancel | OperationVerb::Abandon, Some(_)) | (OperationVerb::Finish, None) => {
                 Ok(Reply::Unchanged)
             }
-            (_, Some(error)) => Err(Refusal::busy(format!("operation {id} has failed (busy): {error}"))),
-            (_, None) => Err(Refusal::busy(format!("operation {id} is done already (busy)"))),
+            (_, Some(error)) => Err(Refusal::busy(format!("operation {id} has failed: {error}"))),
+            (_, None) => Err(Refusal::busy(format!("operation {id} is done already"))),
         };
     };
     if let (OperationVerb::Renew, Work::Backup(_) | Work::Restore(_)) = (verb, &operation.work) {

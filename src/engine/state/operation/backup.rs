@@ -10,7 +10,7 @@ use blixard_text::Refusal;
 
 pub(super) fn begin(tx: &mut Transaction<'_>, vm: &mut VmDraft, plan: Option<PlanId>) -> Result<VmTransition, Refusal> {
     let id = vm.id;
-    tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
+    tx.check_vm_permission(id, Permission::Control)?;
     if plan.is_some() {
         tx.check_permission(AccessTarget::Cluster, Permission::Administer, "plan=")?;
     }

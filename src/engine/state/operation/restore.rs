@@ -16,7 +16,7 @@ use crate::{
     VmDraft, VmError, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
 };
 
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -95,7 +95,7 @@ pub(super) fn begin_in_place(
 ) -> Result<VmId, Refusal> {
     saved.check()?;
     let id = target(tx.state, saved, replace)?;
-    tx.check_permission(AccessTarget::Vm(id), Permission::Control, format_args!("vm {id}"))?;
+    tx.check_vm_permission(id, Permission::Control)?;
     tx.edit_vm(id, |tx, vm| {
         if vm.volume.is_missing() && vm.operations.is_empty() {
             vm.power.node = None;
@@ -169,10 +169,10 @@ fn target(state: &State, saved: &SavedVm, replace: bool) -> Result<VmId, Refusal
     let named = saved.name.as_deref().and_then(|name| state.vms.named(name));
     match (same.filter(|vm| vm.power.actual != ActualState::Deleting), named) {
         (Some(vm), _) if vm.volume.is_missing() => Ok(vm.id),
-        (Some(saved), Some(named)) if replace && saved.id != named.id => Err(Refusal::invalid(format!(
-            "invalid request: the backup is of {}, but its name now belongs to vm {}; choose one with --name",
-            saved.display_name(),
-            named.id
+        (Some(saved), Some(named)) if replace && saved.id != named.id => Err(Refusal::invalid(message!(
+            format!("invalid request: the backup is of {}, but its name now belongs to vm ", saved.display_name()),
+            named.id,
+            "; choose one with --name"
         ))),
         (Some(vm), _) | (None, Some(vm)) if replace => Ok(vm.id),
         (Some(vm), _) if saved.volumes.iter().any(|volume| is_missing(state, vm, volume)) => Ok(vm.id),

@@ -19,7 +19,7 @@ use crate::volume::named::settle::store_volume;
 use crate::volume::snapshot::clone::volume_node;
 use crate::volume::storage_id;
 use crate::{ActualState, EventKind, NamedVolume, NodeId, State, Vm, VmDraft, VmTransition, VolumeId};
-use blixard_text::{Refusal, size};
+use blixard_text::{Message, Refusal, message, size};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -172,14 +172,14 @@ fn check_fits(state: &State, node: NodeId, to: &Option<Arc<str>>, bytes: u64) ->
     let name = storage_id::name_of(to.as_deref());
     let problem = match free_bytes(state, &node, to.as_ref()) {
         _ if !state.can_reach(&node, to.as_deref()) => {
-            format!("{} cannot use it; see storage/{name}/status", node.name)
+            message!(format!("{} cannot use it; see ", node.name), Message::read(format!("storage/{name}/status")))
         }
         free if free < bytes => {
-            format!("the disk needs {}, and {} is left", size::readable(bytes), size::readable(free))
+            format!("the disk needs {}, and {} is left", size::readable(bytes), size::readable(free)).into()
         }
         _ => return Ok(()),
     };
-    Err(Refusal::no_space(format!("no capacity on storage '{name}': {problem}")))
+    Err(Refusal::no_space(message!("no capacity on storage '{name}': ", problem)))
 }
 
 fn is_running(vm: &Vm) -> bool {

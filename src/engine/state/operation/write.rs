@@ -10,7 +10,7 @@ use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::vm::{check_not_active, check_unprotected};
 use crate::{ActualState, Contents, DesiredState, EventKind, OperationKind, State, Vm, VmDraft, VmTransition, Work};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -72,7 +72,7 @@ impl VmOperations {
 pub fn check_replaceable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     let id = vm.id;
     if vm.spec.is_diskless() {
-        return Err(Refusal::invalid(format!("invalid write: vm {id} has no disk; set disk= first")));
+        return Err(Refusal::invalid(message!("invalid write: vm ", id, " has no disk; set disk= first")));
     }
     check_not_active(vm, "its disk can be written")?;
     vm.check_not_failed_clone()?;
@@ -89,7 +89,7 @@ pub fn check_replaceable(state: &State, vm: &Vm) -> Result<(), Refusal> {
     } else {
         return Ok(());
     };
-    Err(Refusal::busy(format!("vm {id} is busy: {reason}")))
+    Err(Refusal::busy(message!("vm ", id, " is busy: {reason}")))
 }
 
 /// Chooses a node for a disk that has none, so that it can be written before the VM starts.
@@ -113,7 +113,11 @@ pub(crate) fn place_disk(tx: &Transaction<'_>, vm: &mut VmDraft) -> Result<VmTra
 /// Applies a node's report. It is about the disk, so it holds for any generation.
 pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut VmDraft, write: &DiskWrite) -> Result<VmTransition, Refusal> {
     if vm.disk_node() != Some(tx.cx.node) {
-        return Err(Refusal::stale(format!("the disk of vm {} is not on node {} any more", vm.id, tx.cx.node)));
+        return Err(Refusal::stale(message!(
+            "the disk of vm ",
+            vm.id,
+            format!(" is not on node {} any more", tx.cx.node)
+        )));
     }
     match write.status {
         DiskWriteStatus::Writing => {

@@ -14,7 +14,7 @@ use crate::{
     ActualState, DiskKey, EventKind, Node, NodeId, ObjectKind, OperationKind, Power, RecoveryState, Reply, State, Vm,
     VmDraft, VmError, VmId, VmTransition, Work,
 };
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use std::sync::Arc;
 
 /// The most VMs that a refusal names.
@@ -68,11 +68,9 @@ fn chosen_vms(state: &State, node: &Node, request: &RecoveryRequest) -> Result<V
         let was_recovered =
             vm.recovery.record.as_ref().is_some_and(|record| record.node == node.id && record.is_done());
         if !was_recovered && stranded.iter().all(|other| other.id != *id) {
-            return Err(Refusal::invalid(format!(
-                "invalid vms=: {} does not depend on node '{}'; see nodes/{}/recovery",
-                vm.display_name(),
-                node.name,
-                node.name
+            return Err(Refusal::invalid(message!(
+                format!("invalid vms=: {} does not depend on node '{}'; see ", vm.display_name(), node.name),
+                Message::read(format!("nodes/{}/recovery", node.name))
             )));
         }
     }
@@ -146,7 +144,7 @@ pub(crate) fn reported(
     let vm = tx.state.vms.existing(id)?;
     let current = vm.operations.recovery().filter(|own| own.attempt == attempt && own.target == tx.cx.node);
     let Some(mut recovery) = current.cloned() else {
-        return Err(Refusal::stale(format!("the recovery of vm {id} has ended, or has moved to another node")));
+        return Err(Refusal::stale(message!("the recovery of vm ", id, " has ended, or has moved to another node")));
     };
     let mut problem = None;
     match report {

@@ -67,8 +67,9 @@ pub(crate) fn check_live_features(state: &State, vm: &Vm, spec: &VmSpec) -> Resu
         Feature::Tpm | Feature::SecureBoot => false,
     };
     let nodes = vm.power.node.filter(|_| vm.power.is_active()).into_iter().chain(vm.operations.migration_target());
-    let lack =
-        |node: &Node| Some(FilterReason::Feature(*node.platform.lacks.iter().find(is_new)?).describe(&node.name));
+    let lack = |node: &Node| {
+        Some(FilterReason::Feature(*node.platform.lacks.iter().find(is_new)?).describe(&node.name).to_string())
+    };
     let reason = nodes.filter_map(|id| state.nodes.get(id)).find_map(lack);
     reason.map_or(Ok(()), |reason| Err(Refusal::no_space(format!("no capacity: {reason}"))))
 }

@@ -4,6 +4,7 @@
 use crate::node::Unschedulable;
 use crate::{Feature, Isolation, JobId, VmId};
 use blixard_text::size;
+use blixard_text::{Message, message};
 use serde::{Deserialize, Serialize};
 
 /// The most concurrent jobs in one VM. Each needs its own channel to the guest.
@@ -77,75 +78,80 @@ pub(super) enum FilterReason<'a> {
 
 impl FilterReason<'_> {
     /// Formats the reason as a clause that can be joined with others.
-    pub(super) fn describe(&self, node: &str) -> String {
+    pub(super) fn describe(&self, node: &str) -> Message {
+        let status = || Message::read(format!("nodes/{node}/status"));
         match self {
-            FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),
-            FilterReason::Architecture { requested } => format!("{node} does not have the architecture {requested}"),
-            FilterReason::Hypervisor => format!("{node} cannot run VMs (see nodes/{node}/status)"),
-            FilterReason::Accelerator(name) => format!("{node} does not use the accelerator {name}"),
-            FilterReason::MachineType(name) => format!("{node} cannot run the machine type {name} (upgrade its QEMU)"),
+            FilterReason::Unschedulable(reason) => message!("{node} is {reason}"),
+            FilterReason::Architecture { requested } => message!("{node} does not have the architecture {requested}"),
+            FilterReason::Hypervisor => message!("{node} cannot run VMs (see ", status(), ")"),
+            FilterReason::Accelerator(name) => message!("{node} does not use the accelerator {name}"),
+            FilterReason::MachineType(name) => message!("{node} cannot run the machine type {name} (upgrade its QEMU)"),
             FilterReason::CpuModel(name) => {
-                format!("{node} cannot run the CPU model {name} (choose a cpu-model= from nodes/{node}/status)")
+                message!("{node} cannot run the CPU model {name} (choose a cpu-model= from ", status(), ")")
             }
             FilterReason::SavedMemory => {
-                format!("{node} lacks the CPU or the QEMU that its saved memory needs ('kill' discards the memory)")
+                message!("{node} lacks the CPU or the QEMU that its saved memory needs ('kill' discards the memory)")
             }
             FilterReason::SharedStorage => {
-                format!("{node} cannot use the shared storage that holds its disk (see storage/list)")
+                message!(
+                    "{node} cannot use the shared storage that holds its disk (see ",
+                    Message::read("storage/list"),
+                    ")"
+                )
             }
-            FilterReason::Feature(Feature::Tpm) => format!("{node} cannot provide tpm=yes (apt-get install swtpm)"),
+            FilterReason::Feature(Feature::Tpm) => message!("{node} cannot provide tpm=yes (apt-get install swtpm)"),
             FilterReason::Feature(Feature::SecureBoot) => {
-                format!("{node} has no firmware for secure-boot=yes (apt-get install ovmf)")
+                message!("{node} has no firmware for secure-boot=yes (apt-get install ovmf)")
             }
             FilterReason::Feature(Feature::PortFilter | Feature::Firewall) => {
-                format!("{node} cannot enforce its firewall rules or connect its NICs (that needs root and nftables)")
+                message!("{node} cannot enforce its firewall rules or connect its NICs (that needs root and nftables)")
             }
             FilterReason::Feature(Feature::Gateway) => {
-                format!("{node} cannot enforce names in egress= (that needs root, and nftables with nft_socket)")
+                message!("{node} cannot enforce names in egress= (that needs root, and nftables with nft_socket)")
             }
-            FilterReason::Image(image) => format!("{node} does not have the image {image}"),
-            FilterReason::Label(label) => format!("{node} has no label {label}"),
-            FilterReason::NoHostdev(name) => format!("{node} has no device for hostdev {name}"),
-            FilterReason::HostdevHeld { name, by } => format!("hostdev {name} on {node} is held by vm {by}"),
-            FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),
-            FilterReason::AntiAffinity(name) => format!("{node} already hosts a VM of anti-affinity group {name}"),
-            FilterReason::OtherNode(wanted) => format!("{node} is not the requested node {wanted}"),
-            FilterReason::Route => format!("{node} is excluded by its route"),
+            FilterReason::Image(image) => message!("{node} does not have the image {image}"),
+            FilterReason::Label(label) => message!("{node} has no label {label}"),
+            FilterReason::NoHostdev(name) => message!("{node} has no device for hostdev {name}"),
+            FilterReason::HostdevHeld { name, by } => message!("hostdev {name} on {node} is held by vm ", *by),
+            FilterReason::Affinity(name) => message!("{node} does not host the other VMs of affinity group {name}"),
+            FilterReason::AntiAffinity(name) => message!("{node} already hosts a VM of anti-affinity group {name}"),
+            FilterReason::OtherNode(wanted) => message!("{node} is not the requested node {wanted}"),
+            FilterReason::Route => message!("{node} is excluded by its route"),
             FilterReason::Isolation(isolation) => {
-                format!("{node} cannot run jobs with isolation={isolation} (see nodes/{node}/status)")
+                message!("{node} cannot run jobs with isolation={isolation} (see ", status(), ")")
             }
             FilterReason::Guest(vm) => {
-                format!(
+                message!(
                     "{node} cannot run it in vm {vm}, which must be on that node, be ready and have fewer than \
                      {JOBS_PER_VM_MAX} jobs"
                 )
             }
             FilterReason::AdapterUnavailable(isolation) => {
-                format!("{node} is not starting jobs with isolation={isolation} at the moment (see adapters/*/status)")
+                message!("{node} is not starting jobs with isolation={isolation} at the moment (see adapters/*/status)")
             }
             FilterReason::Memory { requested, remaining } => {
                 let [requested, remaining] = size::compared(*requested, *remaining);
-                format!("it needs {requested} of memory, and {node} has {remaining} left")
+                message!("it needs {requested} of memory, and {node} has {remaining} left")
             }
             FilterReason::MemoryWithWorkDir { requested, remaining } => {
                 let [requested, remaining] = size::compared(*requested, *remaining);
-                format!(
+                message!(
                     "it needs {requested} of memory including its working directory, and {node} has {remaining} left"
                 )
             }
             FilterReason::Cpus { requested, remaining } => {
                 let plural = if *requested == 1 { "" } else { "s" };
-                format!("it needs {requested} virtual CPU{plural}, and {node} has {remaining} left")
+                message!("it needs {requested} virtual CPU{plural}, and {node} has {remaining} left")
             }
             FilterReason::Disk { requested, remaining } => {
                 let [requested, remaining] = size::compared(*requested, *remaining);
-                format!("it needs a disk of {requested}, and {node} has {remaining} left for disks")
+                message!("it needs a disk of {requested}, and {node} has {remaining} left for disks")
             }
             FilterReason::Reserved(ReservationHolder::Job(job)) => {
-                format!("{node} reserves freed capacity for job {job}, which smaller jobs have been overtaking")
+                message!("{node} reserves freed capacity for job {job}, which smaller jobs have been overtaking")
             }
             FilterReason::Reserved(ReservationHolder::Vm(vm)) => {
-                format!("{node} reserves freed capacity for vm {vm}, which does not fit yet")
+                message!("{node} reserves freed capacity for vm ", *vm, ", which does not fit yet")
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::filter_reason::FilterReason;
 use crate::{NodeId, State, Vm};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 
 /// Why the VM's next process cannot get its devices on the node.
 pub(super) fn hostdev_shortage<'v>(state: &State, node: NodeId, vm: &'v Vm) -> Option<FilterReason<'v>> {
@@ -24,5 +24,5 @@ fn unavailability<'n>(state: &State, vm: &Vm, name: &'n str, node: NodeId) -> Op
 /// Checks that a VM can get a further hostdev on the node where it is (ENOSPC).
 pub(crate) fn check_available(state: &State, vm: &Vm, name: &str, node: NodeId) -> Result<(), Refusal> {
     let Some(reason) = unavailability(state, vm, name, node) else { return Ok(()) };
-    Err(Refusal::no_space(format!("no capacity: {}", reason.describe(&state.nodes.existing(node)?.name))))
+    Err(Refusal::no_space(message!("no capacity: ", reason.describe(&state.nodes.existing(node)?.name))))
 }

@@ -16,7 +16,7 @@ use crate::vm::allocations;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::named::placement::{bytes_to_bring, free_local_bytes, volume_bytes_on};
 use crate::{ActualState, Allocation, HealthState, Node, NodeId, NodePart, PlacementPolicy, State, Vm};
-use blixard_text::{Refusal, size};
+use blixard_text::{Message, Refusal, message, size};
 use blixard_util::mutants::{Mutant, injected};
 use std::cmp::Reverse;
 use std::fmt::Write;
@@ -309,19 +309,19 @@ pub(crate) fn check_disk_resize(state: &State, vm: &Vm, wanted: Option<u64>) -> 
 
 /// The ENOSPC error of a failed placement. `is_pinned` means that only the node with the VM's disk was considered.
 fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], considered: usize, is_pinned: bool) -> Refusal {
-    let mut clauses: Vec<String> =
+    let mut clauses: Vec<Message> =
         filter_reasons.iter().map(|(node, filter_reason)| filter_reason.describe(&node.name)).collect();
     match (&vm.spec.constraints.node, considered) {
-        (_, 0) if is_pinned => clauses.push("the node that has its disk is not available".to_owned()),
-        (Some(name), 0) => clauses.push(format!("it requires node={name}, and no other node has that name")),
-        (None, 0) => clauses.push("there is no other node".to_owned()),
+        (_, 0) if is_pinned => clauses.push("the node that has its disk is not available".into()),
+        (Some(name), 0) => clauses.push(message!("it requires node={name}, and no other node has that name")),
+        (None, 0) => clauses.push("there is no other node".into()),
         (_, considered) if considered > filter_reasons.len() => {
-            clauses.push(format!("other ineligible nodes: {}", considered - filter_reasons.len()))
+            clauses.push(format!("other ineligible nodes: {}", considered - filter_reasons.len()).into())
         }
         _ => {}
     }
     let pinned = if is_pinned && considered > 0 { "; its disk is there" } else { "" };
-    Refusal::no_space(format!("no capacity: {}{pinned}", clauses.join("; ")))
+    Refusal::no_space(message!("no capacity: ", Message::join(clauses, "; "), pinned))
 }
 
 /// True if two VMs of one node fit on the same other nodes. Affinity groups are per owner.
@@ -346,7 +346,7 @@ impl State {
         let (pinned, candidates) = candidates(self, vm);
         for node in candidates {
             let filter_reason =
-                vm_filter_reason(self, node, vm).map(|filter_reason| filter_reason.describe(&node.name));
+                vm_filter_reason(self, node, vm).map(|filter_reason| filter_reason.describe(&node.name).to_string());
             let (bytes, ..) = free_for_vm(self, node, vm, Allocation::default());
             let line = filter_reason
                 .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::readable(bytes)));
@@ -367,8 +367,10 @@ impl State {
         {
             let running = as_running(vm);
             for node in self.nodes.iter().filter(|node| vm.power.node != Some(node.id)) {
-                let line = migration_filter_reason(self, node, &running)
-                    .map_or_else(|| format!("{} is eligible", node.name), |reason| reason.describe(&node.name));
+                let line = migration_filter_reason(self, node, &running).map_or_else(
+                    || format!("{} is eligible", node.name),
+                    |reason| reason.describe(&node.name).to_string(),
+                );
                 let _ = writeln!(text, "    live migration: {line}");
             }
         }

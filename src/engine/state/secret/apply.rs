@@ -7,7 +7,7 @@ use crate::transaction::Transaction;
 use crate::{AccessTarget, ActualState, EventKind, ObjectKind, Permission, Reply, SecretId, Subject};
 use blixard_text::host::{HTTP_PORT, HostPattern};
 use blixard_text::url_place::UrlPlace;
-use blixard_text::{Refusal, name, size};
+use blixard_text::{Refusal, message, name, size};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -151,9 +151,10 @@ fn check_no_vm_needs(tx: &Transaction<'_>, name: &str) -> Result<(), Refusal> {
         if vm.spec.service.secrets.iter().any(|secret| secret.name == name)
             && tx.state.secret_for(&vm.owner, name).is_ok()
         {
-            return Err(Refusal::busy(format!(
-                "secret '{name}' is busy: vm {} uses it; change its secret= first",
-                vm.id
+            return Err(Refusal::busy(message!(
+                "secret '{name}' is busy: vm ",
+                vm.id,
+                " uses it; change its secret= first"
             )));
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::transaction::Transaction;
 use crate::{EventKind, Node, NodeId, Nodes, ObjectKind, Reply, Secrets, State, Subject};
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -117,11 +117,14 @@ impl State {
         let Some(id) = data_keys.map(|data_key| data_key.key_id.as_str()).find(|id| is_only_holder(id)) else {
             return Ok(());
         };
-        Err(Refusal::busy(format!(
-            "node '{}' is busy: it has the only copy of the cluster key {id}, which secrets or OpenTofu states need; \
-             wait until another node has fetched it (see secrets/status there), or use 'forget' if this node is \
-             permanently gone",
-            node.name
+        Err(Refusal::busy(message!(
+            format!(
+                "node '{}' is busy: it has the only copy of the cluster key {id}, which secrets or OpenTofu states \
+                 need; wait until another node has fetched it (see ",
+                node.name
+            ),
+            Message::read("secrets/status"),
+            " there), or use 'forget' if this node is permanently gone"
         )))
     }
 }

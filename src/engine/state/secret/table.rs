@@ -3,8 +3,8 @@
 use super::Secret;
 use super::keys::ClusterKeys;
 use crate::{AccessTarget, Permission, SecretId, State};
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -41,8 +41,10 @@ impl Secrets {
     pub(super) fn existing(&self, name: &str) -> Result<&Arc<Secret>, Refusal> {
         self.named(name).ok_or_else(|| {
             let name = shown(name);
-            Refusal::not_found(format!(
-                "secret '{name}' was not found: see secrets/list, or create it with 'blixard secret set {name} < FILE'"
+            Refusal::not_found(message!(
+                "secret '{name}' was not found: see ",
+                Message::read("secrets/list"),
+                ", or create it with 'blixard secret set {name} < FILE'"
             ))
         })
     }

@@ -10,7 +10,7 @@ pub use spec::{CephChanges, CephSpec, parse_monitor};
 use crate::node::NO_HYPERVISOR;
 use crate::volume::storage_id::CEPH_PREFIX;
 use crate::{HealthState, Node, NodeId, State, Vm, Volume};
-use blixard_text::{Refusal, attrs::shown};
+use blixard_text::{Message, Refusal, attrs::shown, message};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -94,8 +94,12 @@ impl Storages {
     }
 
     fn existing(&self, name: &str) -> Result<&CephStorage, Refusal> {
-        self.named(name)
-            .ok_or_else(|| Refusal::not_found(format!("storage '{}' was not found: see storage/list", shown(name))))
+        self.named(name).ok_or_else(|| {
+            Refusal::not_found(message!(
+                format!("storage '{}' was not found: see ", shown(name)),
+                Message::read("storage/list")
+            ))
+        })
     }
 }
 

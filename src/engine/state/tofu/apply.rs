@@ -11,7 +11,7 @@ use crate::secret::WrappedKey;
 use crate::transaction::Transaction;
 use crate::{AccessTarget, EventKind, ObjectKind, Permission, Reply, Role, Subject, WorkspaceId};
 use blixard_text::attrs::shown;
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use blixard_util::clock::HybridTime;
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -96,7 +96,7 @@ fn create(tx: &mut Transaction<'_>, name: &str, changes: &WorkspaceChanges) -> R
     tx.check_permission(AccessTarget::Cluster, Permission::Create, "tofu/new")?;
     name::check(name)?;
     if tx.state.workspaces.named(name).is_some() {
-        return Err(Refusal::exists(format!("workspace '{name}' exists already; write set to tofu/{name}/ctl")));
+        return Err(Refusal::exists(format!("workspace '{name}' exists already; 'set' changes it")));
     }
     tx.state.workspaces.last_id += 1;
     let id = WorkspaceId(tx.state.workspaces.last_id);
@@ -137,7 +137,10 @@ fn changed_spec(
 ) -> Result<Arc<WorkspaceSpec>, Refusal> {
     let spec = old.with(changes)?;
     if let Some(unknown) = spec.users.iter().find(|user| tx.state.users.named(user).is_none()) {
-        return Err(Refusal::invalid(format!("invalid users=: there is no user '{}'; see users/list", shown(unknown))));
+        return Err(Refusal::invalid(message!(
+            format!("invalid users=: there is no user '{}'; see ", shown(unknown)),
+            Message::read("users/list")
+        )));
     }
     Ok(Arc::new(spec))
 }
@@ -164,7 +167,8 @@ fn check_unprotected(workspace: &Workspace) -> Result<(), Refusal> {
         return Ok(());
     }
     let name = &workspace.name;
-    Err(Refusal::busy(format!("workspace '{name}' is protected (busy): write 'set protect=no' to its ctl first")))
+    let remedy = Message::write(format!("tofu/{name}/ctl"), "set protect=no");
+    Err(Refusal::busy(message!("workspace '{name}' is protected; lift that with ", remedy)))
 }
 
 /// `require-lock=yes` refuses a `clear` or `rollback` that names no lock.

@@ -3,8 +3,8 @@
 use super::limits::Usage;
 use super::{Upload, Version, Workspace};
 use crate::{AccessTarget, Permission, Role, State, WorkspaceId};
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
@@ -143,8 +143,11 @@ impl State {
     pub fn workspace_for(&self, user: &str, name: &str, access: WorkspaceAccess) -> Result<&Arc<Workspace>, Refusal> {
         let Some(workspace) = self.workspaces.named(name) else {
             let name = shown(name);
-            return Err(Refusal::not_found(format!(
-                "workspace '{name}' was not found: see tofu/list, or write name={name} to tofu/new"
+            return Err(Refusal::not_found(message!(
+                "workspace '{name}' was not found: see ",
+                Message::read("tofu/list"),
+                ", or create it with ",
+                Message::write("tofu/new", format!("name={name}"))
             )));
         };
         if self.may_use_workspace(user, workspace, access) {

@@ -4,9 +4,9 @@ pub(crate) mod context;
 
 use crate::rules::Rules;
 use crate::transaction::context::Context;
-use crate::{ANONYMOUS_USER, AccessTarget, Guest, Permission, Principal, State};
-use blixard_text::Refusal;
+use crate::{ANONYMOUS_USER, AccessTarget, Guest, Permission, Principal, State, VmId};
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::clock::HybridTime;
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -71,25 +71,37 @@ impl<'t> Transaction<'t> {
         permission: Permission,
         object: impl Display,
     ) -> Result<(), Refusal> {
-        let user = self.user();
-        if self.state.may(user, target, permission) {
+        if self.state.may(self.user(), target, permission) {
             return Ok(());
         }
+        self.deny(target, object.to_string().into())
+    }
+
+    /// Like [`Transaction::check_permission`], with the VM as data in the refusal.
+    pub(crate) fn check_vm_permission(&self, vm: VmId, permission: Permission) -> Result<(), Refusal> {
+        if self.state.may(self.user(), AccessTarget::Vm(vm), permission) {
+            return Ok(());
+        }
+        self.deny(AccessTarget::Vm(vm), message!("vm ", vm))
+    }
+
+    /// Fails with the reason why the user lacks a right.
+    fn deny(&self, target: AccessTarget, object: Message) -> Result<(), Refusal> {
+        let denied = |reason: String| Err(Refusal::denied(message!("no permission for ", object, reason)));
+        let user = self.user();
         if let Some(account) = self.state.users.named(self.state.account_of(user)) {
             account.check_enabled()?;
         }
         if !self.state.is_visible_to(user, target) {
-            return Err(Refusal::denied(format!("no permission for {object}: user '{}' is confined", shown(user))));
+            return denied(format!(": user '{}' is confined", shown(user)));
         }
         if self.state.is_shared_with(user, target) {
-            return Err(Refusal::denied(format!(
-                "no permission for {object}: it is shared with you, but only its owner may do this"
-            )));
+            return denied(": it is shared with you, but only its owner may do this".to_owned());
         }
         let owner = self.state.owner_of(target);
         let role = self.state.users.named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));
         let owned = owner.map(|owner| format!(", which belongs to user '{owner}'")).unwrap_or_default();
-        Err(Refusal::denied(format!("no permission for {object}{owned}: user '{}' has {role}", shown(user))))
+        denied(format!("{owned}: user '{}' has {role}", shown(user)))
     }
 
     /// Replaces a refusal that names other objects, if they are hidden from the user.

@@ -218,7 +218,7 @@ impl Users {
     pub(super) fn check_not_last_admin(&self, user: &User) -> Result<(), Refusal> {
         let is_admin = |u: &User| u.role == Role::Admin && u.uid.is_some() && !u.is_disabled;
         if is_admin(user) && self.all.values().filter(|u| is_admin(u)).count() == 1 {
-            let message = "is busy: it is the last admin with a uid; create another one first";
+            let message = "is the last admin with a uid; create another one first";
             return Err(Refusal::busy(format!("user '{}' {message}", user.name)));
         }
         Ok(())

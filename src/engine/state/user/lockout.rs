@@ -72,7 +72,7 @@ impl Users {
 /// Root on a node is how an admin gets back in, and the daemon's own helpers connect as root.
 pub(super) fn check_root_is_enabled(user: &User) -> Result<(), Refusal> {
     if user.is_disabled && user.uid == Some(ROOT_UID) {
-        return Err(Refusal::busy(format!("user '{}' is busy: the user with uid 0 cannot be disabled", user.name)));
+        return Err(Refusal::busy(format!("user '{}' has uid 0, and so cannot be disabled", user.name)));
     }
     Ok(())
 }

@@ -12,10 +12,10 @@ use crate::scheduler::vm_placement::{VmPlacement, place};
 use crate::transaction::Transaction;
 use crate::volume::{search, snapshot};
 use crate::{
-    AccessTarget, ActualState, Conditions, DiskWrite, EventKind, FoundSnapshot, Node, OperationKind, Reply, State, Vm,
-    VmDraft, VmId, VmReport, VmSpec, VmVerb,
+    ActualState, Conditions, DiskWrite, EventKind, FoundSnapshot, Node, OperationKind, Reply, State, Vm, VmDraft, VmId,
+    VmReport, VmSpec, VmVerb,
 };
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use blixard_util::mutants::{Mutant, injected};
 
 pub(crate) fn vm_verb(
@@ -25,7 +25,7 @@ pub(crate) fn vm_verb(
     conditions: &Conditions,
 ) -> Result<Reply, Refusal> {
     let vm = tx.state.vms.existing(id)?;
-    tx.check_permission(AccessTarget::Vm(id), verb.permission(), format_args!("vm {id}"))?;
+    tx.check_vm_permission(id, verb.permission())?;
     conditions.check_version(format_args!("vm {id}"), vm.version)?;
     if line_up(tx, &vm, verb)? {
         return Ok(Reply::Done);
@@ -121,7 +121,11 @@ pub(crate) fn vm_report(
         _ => {}
     }
     if vm.power.node != Some(tx.cx.node) {
-        return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", tx.cx.node)));
+        return Err(Refusal::denied(message!(
+            "no permission: vm ",
+            id,
+            format!(" is not placed on node {}", tx.cx.node)
+        )));
     }
     // Work on its disks outlasts a generation.
     if let VmReport::StorageMove { copy, report } = report {
@@ -140,8 +144,11 @@ pub(crate) fn vm_report(
         });
     }
     if generation != vm.power.generation && !injected(Mutant::Generation) {
-        let message =
-            format!("vm {id} is at generation {}, but the report is for generation {generation}", vm.power.generation);
+        let message = message!(
+            "vm ",
+            id,
+            format!(" is at generation {}, but the report is for generation {generation}", vm.power.generation)
+        );
         return Err(Refusal::stale(message));
     }
     // The VMs of a node that is down or lost have no known health, whatever was in flight.

@@ -6,7 +6,7 @@ use super::spec::UNIT_BYTES;
 use super::ssh_keys::SshKeyChanges;
 use super::{LastBoot, VmTransition};
 use crate::{CONTAINER_KERNEL, DiskFormat, DiskImage, EventKind, Firmware, Images, State, Vm, VmDraft, VmSpec};
-use blixard_text::{Refusal, size};
+use blixard_text::{Message, Refusal, message, size};
 use std::sync::Arc;
 
 /// The size of the empty disk of a VM that boots from an ISO and has no `disk=`: enough to install a server.
@@ -46,7 +46,10 @@ pub(super) fn check_boot(state: &State, spec: &VmSpec, boot: Option<&DiskImage>)
     if let Some(cdrom) = &spec.cdrom
         && images.disk_image(cdrom).is_none_or(|image| image.format != DiskFormat::Iso)
     {
-        return Err(Refusal::invalid(format!("invalid cdrom={cdrom}: it is not an imported ISO; see images/list")));
+        return Err(Refusal::invalid(message!(
+            "invalid cdrom={cdrom}: it is not an imported ISO; see ",
+            Message::read("images/list")
+        )));
     }
     let name = &spec.image;
     check_container_attributes(state, spec, boot.is_some_and(|image| image.format == DiskFormat::Oci))?;

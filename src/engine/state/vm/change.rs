@@ -69,7 +69,7 @@ pub(crate) fn redefine(
     given: &VmSpec,
     owner: Option<&str>,
 ) -> Result<Reply, Refusal> {
-    tx.check_permission(AccessTarget::Vm(old.id), Permission::Control, format_args!("vm {}", old.id))?;
+    tx.check_vm_permission(old.id, Permission::Control)?;
     check_nothing_deferred(tx.state, old)?;
     // An admin who adds a line may not know that a user has a VM of that name.
     let is_of_admin = tx.state.may(&old.owner, AccessTarget::Cluster, Permission::Administer);

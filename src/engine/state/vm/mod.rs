@@ -87,7 +87,7 @@ pub use sleep::{check_wake, is_at_rest, kept_awake_by, sleep_obstacle};
 use super::{Allocation, Event, History, NodeId, OperationKind, Subject, VmId, VmOperations, VmSpec, Volume};
 use crate::recovery::RecoveryState;
 use crate::support::keyword_enum::words;
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
@@ -249,7 +249,7 @@ impl Vm {
     }
 
     pub(super) fn being_deleted(&self) -> Result<VmTransition, Refusal> {
-        Err(Refusal::not_found(format!("vm {} was not found: it is being deleted", self.id)))
+        Err(Refusal::not_found(message!("vm ", self.id, " was not found: it is being deleted")))
     }
 }
 
@@ -282,7 +282,11 @@ pub(super) fn check_not_active(vm: &Vm, action: &str) -> Result<(), Refusal> {
         return vm.being_deleted().map(drop);
     }
     if vm.power.is_active() {
-        let message = format!("vm {} is busy: it is {}, and {action} only when it is stopped", vm.id, vm.power.actual);
+        let message = message!(
+            "vm ",
+            vm.id,
+            format!(" is busy: it is {}, and {action} only when it is stopped", vm.power.actual)
+        );
         return Err(Refusal::busy(message));
     }
     Ok(())
@@ -293,5 +297,6 @@ pub(super) fn check_unprotected(vm: &Vm) -> Result<(), Refusal> {
     if !vm.spec.is_protected() {
         return Ok(());
     }
-    Err(Refusal::busy(format!("{} is protected (busy): write 'set protect=no' to its ctl first", vm.display_name())))
+    let remedy = Message::write(format!("vms/{}/ctl", vm.id), "set protect=no");
+    Err(Refusal::busy(message!("VM ", vm.id, " is protected; lift that with ", remedy)))
 }

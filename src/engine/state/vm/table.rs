@@ -10,7 +10,7 @@ use crate::transaction::context::Context;
 use crate::user::usage::Usage;
 use crate::volume::snapshot::Template;
 use crate::{ActualState, Change, HealthState, NodeId, PortForward, Vm, VmId};
-use blixard_text::{Refusal, name};
+use blixard_text::{Refusal, message, name};
 use imbl::{OrdMap, OrdSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl Vms {
 
     pub(super) fn check_mac_free(&self, mac: Mac) -> Result<(), Refusal> {
         match self.has_mac(mac).then(|| self.iter().find(|vm| vm.macs().any(|own| own == mac))).flatten() {
-            Some(other) => Err(Refusal::exists(format!("mac={mac} exists already on {}", other.display_name()))),
+            Some(other) => Err(Refusal::exists(message!("mac={mac} exists already on vm ", other.id))),
             None => Ok(()),
         }
     }
@@ -210,17 +210,12 @@ impl Vms {
     pub(super) fn check_ports_free(&self, vm: VmId, forwards: &[PortForward]) -> Result<(), Refusal> {
         for forward in forwards {
             if let Some(other) = self.publishers(forward).find(|other| other.id != vm) {
-                return Err(Refusal::exists(format!(
-                    "publish={forward}: port {} exists already on {}; choose another host port",
-                    other
-                        .spec
-                        .publish
-                        .iter()
-                        .find(|own| own.conflicts_with(forward))
-                        .unwrap_or(forward)
-                        .host_port
-                        .max(forward.host_port),
-                    other.display_name()
+                let taken = other.spec.publish.iter().find(|own| own.conflicts_with(forward)).unwrap_or(forward);
+                let port = taken.host_port.max(forward.host_port);
+                return Err(Refusal::exists(message!(
+                    "publish={forward}: port {port} exists already on vm ",
+                    other.id,
+                    "; choose another host port"
                 )));
             }
         }
@@ -232,7 +227,7 @@ impl Vms {
         name::check(vm_name)?;
         match self.names.get(vm_name) {
             Some(id) if Some(*id) != for_vm => {
-                Err(Refusal::exists(format!("the name '{vm_name}' already exists: it is used by vms/{id}")))
+                Err(Refusal::exists(format!("the name '{vm_name}' already exists: it is used by VM {id}")))
             }
             _ => Ok(()),
         }
@@ -242,9 +237,9 @@ impl Vms {
         match self.all.get(&id) {
             Some(vm) => Ok(vm.clone()),
             None if self.ever_existed(id) => {
-                Err(Refusal::not_found(format!("vm {id} was not found: it has been deleted")))
+                Err(Refusal::not_found(message!("vm ", id, " was not found: it has been deleted")))
             }
-            None => Err(Refusal::not_found(format!("vm {id} was not found: it never existed"))),
+            None => Err(Refusal::not_found(message!("vm ", id, " was not found: it never existed"))),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::{VmTransition, check_not_active};
 use crate::{ActualState, DesiredState, EventKind, OperationKind, Power, RestartPolicy, VmDraft, VmSpec};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use std::sync::Arc;
 
 impl VmDraft {
@@ -60,7 +60,7 @@ impl VmDraft {
                 busy(format!("{} is busy: it is stopping; wait for that, then start it", self.display_name()))
             }
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => busy(format!(
-                "{} cannot be restarted (busy): it is {}; use start",
+                "{} cannot be restarted: it is {}; use start",
                 self.display_name(),
                 self.power.state_name()
             )),
@@ -81,7 +81,7 @@ impl VmDraft {
             }
             ActualState::Deleting => self.being_deleted(),
             _ => busy(format!(
-                "{} cannot be paused (busy): it is {}, not running",
+                "{} cannot be paused: it is {}, not running",
                 self.display_name(),
                 self.power.state_name()
             )),
@@ -97,7 +97,7 @@ impl VmDraft {
                 Ok(self.power.set_desired(DesiredState::Running))
             }
             ActualState::Deleting => self.being_deleted(),
-            actual => busy(format!("{} cannot be resumed (busy): it is {actual}, not paused", self.display_name())),
+            actual => busy(format!("{} cannot be resumed: it is {actual}, not paused", self.display_name())),
         }
     }
 
@@ -177,7 +177,7 @@ impl Power {
 pub(super) fn add_disk(vm: &mut VmDraft) -> Result<(), Refusal> {
     check_not_active(vm, "a disk can be added")?;
     if vm.power.actual == ActualState::Waiting || vm.power.retries.due_ms.is_some() {
-        let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", vm.id);
+        let message = message!("vm ", vm.id, " is busy: it is waiting to be started; stop it before adding a disk");
         return Err(Refusal::busy(message));
     }
     (vm.power.node, vm.power.placement_reason) = (None, None);

@@ -40,9 +40,9 @@ async fn submit_with_recall(
         match open.server.engine().submit(Principal::User(open.caller.user.clone()), commands).await {
             Ok(replies) => return Ok(replies.into_iter().skip(added).collect()),
             Err(refusal) if attempts < ATTEMPTS_MAX && has_lost_race(&refusal) => attempts += 1,
-            Err(refusal) => {
-                let index = refusal.index.and_then(|index| index.checked_sub(added));
-                return Err(name_refused_line(Refusal { index, ..refusal }, &numbers));
+            Err(mut refusal) => {
+                refusal.index = refusal.index.and_then(|index| index.checked_sub(added));
+                return Err(name_refused_line(refusal, &numbers));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::forward;
 use blixard_engine::ChunkReader;
 use blixard_engine_state::{DiskId, DiskKey, State, Vm};
 use blixard_fs_tree::{Completion, Handle, OpenMode, StreamRequest, gone};
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -64,14 +64,17 @@ impl DiskVersion {
         let generation = Some(vm.power.generation).filter(|_| vm.operations.disk_move().is_none());
         if generation.is_some() && vm.power.is_active() {
             let (id, actual) = (vm.id, vm.power.actual);
-            return Err(Refusal::busy(format!(
-                "vm {id} is {actual} and its disk is busy: stop the vm before reading it"
+            return Err(Refusal::busy(message!(
+                "vm ",
+                id,
+                " is {actual} and its disk is busy: stop the vm before reading it"
             )));
         }
         if vm.operations.is_disk_being_written() {
-            return Err(Refusal::busy(format!(
-                "vm {} is busy: its disk is being written; wait for the write to finish",
-                vm.id
+            return Err(Refusal::busy(message!(
+                "vm ",
+                vm.id,
+                " is busy: its disk is being written; wait for the write to finish"
             )));
         }
         Ok(DiskVersion { disk: vm.volume.id, generation, version: 0 })

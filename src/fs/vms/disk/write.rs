@@ -232,7 +232,7 @@ async fn record_outcome(open: OpenContext, disk: DiskKey) {
         changes.borrow_and_update();
         let is_running = is_being_written(&open.server.state(), disk);
         match is_running {
-            Err(message) => return open.server.record_error_for(&open.caller, &Refusal::invalid(message)),
+            Err(message) => return open.record_unreturned(Refusal::invalid(message)),
             Ok(true) if changes.changed().await.is_ok() => {}
             Ok(_) => return,
         }

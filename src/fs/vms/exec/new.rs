@@ -16,7 +16,7 @@ use blixard_guest::any_agent::AnyAgent;
 use blixard_guest::session::SessionSpec;
 use blixard_guest::{Feature, qemu_ga};
 use blixard_ninep::client::ClientError;
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Message, Refusal, message};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ impl Handle for NewFile {
 async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(String, Started), Refusal> {
     let vm = VmId(open.object);
     let request = (starter.parse)(open.server.state().vms.get(vm).ok_or_else(gone)?, &line)?;
-    let still_waking = |_| Refusal::again(format!("busy: VM {vm} is still waking; try again"));
+    let still_waking = |_| Refusal::again(message!("VM ", vm, " is still waking; try again"));
     let awake = timeout(WAKE_TIMEOUT, open.server.host().keep_awake(vm)).await.map_err(still_waking)??;
     let state = open.server.state();
     check_ready(&state, vm)?;
@@ -98,7 +98,8 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
     match forward::open_vm_file(&open.request(&state), starter.path, read_write, forward::READ_TIMEOUT)? {
         Some(new) => start_remote(new, line).await,
         None => {
-            let timed_out = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
+            let timed_out =
+                |_| Refusal::timed_out(message!("timed out: the guest agent in VM ", vm, " did not answer"));
             timeout(START_TIMEOUT, start_local(open, vm, &request, awake)).await.map_err(timed_out)?
         }
     }
@@ -106,14 +107,22 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
 
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vms.get(id).ok_or_else(gone)?;
+    let verb = |verb: &str| Message::write(format!("vms/{id}/ctl"), verb);
+    let off = |state: &str| Err(Refusal::busy(message!("VM ", id, " {state}; start it with ", verb("start"))));
     match vm.power.actual {
         ActualState::Running if vm.power.run.has_any_agent() => Ok(()),
-        ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(
-            "busy: no guest agent has answered in VM {id}: it is still booting (vms/{id}/ready waits for that), or \
-             its image does not run blixard-guest or qemu-guest-agent"
+        ActualState::Running | ActualState::Starting => Err(Refusal::busy(message!(
+            "no guest agent has answered in VM ",
+            id,
+            ": it is still booting (",
+            Message::read(format!("vms/{id}/ready")),
+            " waits for that), or its image does not run blixard-guest or qemu-guest-agent"
         ))),
-        ActualState::Paused => Err(Refusal::busy(format!("busy: VM {id} is paused; resume it first"))),
-        other => Err(Refusal::busy(format!("busy: VM {id} is not running (it is {other}); start it first"))),
+        ActualState::Paused => Err(Refusal::busy(message!("VM ", id, " is paused; resume it with ", verb("resume")))),
+        ActualState::Defined => off("has never started"),
+        ActualState::Stopped => off(&format!("is {}", vm.power.state_name())),
+        ActualState::Failed => off("has failed"),
+        other => Err(Refusal::busy(message!("VM ", id, " is {other}, not running"))),
     }
 }
 
@@ -183,10 +192,10 @@ fn check_fits_qemu_ga(vm: &Vm, spec: &SessionSpec) -> Result<(), Refusal> {
         None if needs_unix && vm.effective_spec().is_windows() => "env= or cwd= on Windows",
         None => return Ok(()),
     };
-    let message = format!(
-        "{part} is not supported in VM {}, which has only qemu-guest-agent; run a plain command with 'exec', or use \
-         the console or the network",
-        vm.id
+    let message = message!(
+        "{part} is not supported in VM ",
+        vm.id,
+        ", which has only qemu-guest-agent; run a plain command with 'exec', or use the console or the network"
     );
     Err(Refusal::new(Code::Unsupported, message))
 }
@@ -198,6 +207,6 @@ async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Star
 }
 
 fn agent_too_old(vm: VmId) -> Refusal {
-    let message = format!("the guest agent in VM {vm} is too old for this; restart the VM");
+    let message = message!("the guest agent in VM ", vm, " is too old for this; restart the VM");
     Refusal::new(Code::Unsupported, message)
 }

@@ -4,7 +4,7 @@ use super::session::HostExecSession;
 use crate::core::qid::MEMBER_MAX;
 use crate::core::server::Extension;
 use blixard_engine_state::VmId;
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -39,7 +39,11 @@ impl Class {
                  node's status"
             }
         };
-        Refusal::no_space(format!("no capacity: VM {vm} has reached the limit of {} {rest}", self.limit()))
+        Refusal::no_space(message!(
+            "no capacity: VM ",
+            vm,
+            format!(" has reached the limit of {} {rest}", self.limit())
+        ))
     }
 }
 

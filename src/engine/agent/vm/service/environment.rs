@@ -10,7 +10,7 @@ use blixard_guest::client::GuestClient;
 use blixard_guest::container::SECRETS_DIR;
 use blixard_guest::script;
 use blixard_guest::service::PlacedFile;
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 
 use crate::AgentShared;
 use crate::gateway::trust;
@@ -57,7 +57,7 @@ fn placed(place: &FilePlace, contents: &[u8]) -> PlacedFile {
 }
 
 fn bad_secret(vm: &Vm, reason: impl std::fmt::Display) -> Refusal {
-    Refusal::invalid(format!("invalid secret= of vm {}: {reason}; 'set secret=' removes it from the VM", vm.id))
+    Refusal::invalid(message!("invalid secret= of vm ", vm.id, ": {reason}; 'set secret=' removes it from the VM"))
 }
 
 /// Like [`for_exec`], for a guest that has only qemu-guest-agent.

@@ -10,7 +10,7 @@ use blixard_engine_host::command;
 use blixard_engine_state::Vm;
 use blixard_guest::container::EXT4_FEATURES;
 use blixard_guest::service::{BLOCK_BYTES, Supervisor, UNFILLED_MARKER};
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::blocking;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -37,7 +37,11 @@ pub(super) async fn send_image(shared: &AgentShared, vm: &Vm, supervisor: &Super
         let _elapsed = tokio::time::timeout(FETCH_TIMEOUT, until(&shared.engine, is_settled)).await;
         let Some(image) = current().filter(|image| image.nodes.contains(&node)) else {
             let name = &vm.effective_spec().image;
-            return Err(Refusal::again(format!("its image cannot be fetched; see images/{name}/status")).into());
+            return Err(Refusal::again(message!(
+                "its image cannot be fetched; see ",
+                Message::read(format!("images/{name}/status"))
+            ))
+            .into());
         };
         if shared.volumes.images.verify(&image.name, &image.sha256).await? {
             return send(supervisor, shared.volumes.images.path(&image.sha256)).await;

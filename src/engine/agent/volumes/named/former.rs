@@ -5,7 +5,7 @@ use crate::volumes::{Holding, Occasion, Volumes};
 use blixard_engine_state::recovery::FormerDisk;
 use blixard_engine_state::{Disk, FoundSnapshot};
 use blixard_engine_volumes::{Data, Origin, Result, VolumeError, VolumeRef};
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use blixard_util::failpoint;
 
 /// Returns the volume's layers. The caller holds its lock.
@@ -33,7 +33,7 @@ async fn try_take_over(
 ) -> Result<Vec<FoundSnapshot>> {
     let has_process = records.read(former.vm.0)?.is_some_and(|record| record.machine.generation <= former.generation);
     if has_process || !volumes.leftovers.processes_of(former.vm.0).is_empty() {
-        return Err(Refusal::again(format!("the old process of vm {} has yet to end", former.vm)).into());
+        return Err(Refusal::again(message!("the old process of vm ", former.vm, " has yet to end")).into());
     }
     let old_disk = former.disk(volumes.node);
     let _old_writer = volumes.lock(old_disk.key).await;

@@ -11,7 +11,7 @@ use crate::{
     ActualState, DesiredState, EventKind, Migration, MigrationProgress, MigrationReport, Node, NodeId, ObjectKind,
     OperationKind, State, Vm, VmDraft, VmId, VmOperations, VmTransition, Work,
 };
-use blixard_text::{Refusal, name, size};
+use blixard_text::{Message, Refusal, message, name, size};
 use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
 
@@ -84,7 +84,10 @@ fn check_may_leave(state: &State, vm: &Vm, bandwidth: Option<u64>) -> Result<(),
 
 fn named_node<'s>(state: &'s State, node: &str) -> Result<&'s Node, Refusal> {
     name::check(node)?;
-    state.nodes.named(node).ok_or_else(|| Refusal::not_found(format!("node '{node}' was not found: see nodes/list")))
+    state
+        .nodes
+        .named(node)
+        .ok_or_else(|| Refusal::not_found(message!("node '{node}' was not found: see ", Message::read("nodes/list"))))
 }
 
 /// Checks the conditions for a migration that do not depend on any node.
@@ -165,7 +168,7 @@ pub(crate) fn reported(
         }
         MigrationReport::Progress(_) | MigrationReport::Received { .. } | MigrationReport::Failed { .. } => {
             let id = vm.id;
-            Err(Refusal::denied(format!("no permission: node {from} cannot report this about vm {id}")))
+            Err(Refusal::denied(message!("no permission: node {from} cannot report this about vm ", id)))
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::vm::change::set_vm;
 use crate::volume::named::attach::{attach, detach};
 use crate::{EventKind, SpecChanges, Vm, VmDraft};
 use blixard_text::attrs::{quote, shown};
-use blixard_text::{Refusal, size, yes_no};
+use blixard_text::{Message, Refusal, message, size, yes_no};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -49,7 +49,12 @@ pub(in crate::vm) fn apply(
     let mut changes = SpecChanges::default();
     let nics = changes.nics.insert(vm.spec.nics.clone());
     let position = |name: &str| {
-        let missing = || Refusal::not_found(format!("NIC '{}' was not found: see vms/{}/devices", shown(name), vm.id));
+        let missing = || {
+            Refusal::not_found(message!(
+                format!("NIC '{}' was not found: see ", shown(name)),
+                Message::read(format!("vms/{}/devices", vm.id))
+            ))
+        };
         vm.spec.nics.iter().position(|nic| nic.name == name).ok_or_else(missing)
     };
     match verb {

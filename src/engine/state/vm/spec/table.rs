@@ -92,7 +92,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     )
     .default_text("the size of a disk image, else none")
     .at_next_start(),
-    row("pool", fixed!(pool, Optional(Name)), "the address pool; see ipam/list")
+    row("pool", fixed!(pool, Optional(Name)), "the name of its address pool")
         .default_text(DEFAULT_POOL)
         .binds_children(),
     row("ip", fixed!(ip, Optional(Address)), "an address in that pool")
@@ -220,7 +220,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "cpu-model",
         settable!(cpu_model, Clearable(CpuModel)),
-        "a CPU model that nodes/NAME/status lists, for migration among different hosts",
+        "a CPU model that a node's status lists, for migration among different hosts",
     )
     .since(RULES_MIGRATION)
     .default_text("the host's CPU")
@@ -319,7 +319,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .default_text("virtio")
         .json_key("nic_model")
         .at_next_start(),
-    row("storage", fixed!(storage, Optional(Name)), "the storage of its first disk; see storage/list")
+    row("storage", fixed!(storage, Optional(Name)), "the storage of its first disk")
         .since(RULES_VOLUMES)
         .default_text("shared if a node has it, else local")
         .binds_children(),
@@ -341,7 +341,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .default_text("no")
     .json_key("expire_volumes")
     .dropped_by(COPIES),
-    row("volume", fixed!(volumes, NameList(ATTACHED_VOLUMES_MAX)), "volumes to attach; see volumes/list")
+    row("volume", fixed!(volumes, NameList(ATTACHED_VOLUMES_MAX)), "volumes to attach")
         .since(RULES_VOLUME_LIFECYCLE)
         .without_json(),
     service_row(
@@ -447,10 +447,14 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .default_text("a unique one")
         .at_next_start()
         .dropped_by(SECOND_VMS),
-    row("hostdev", settable!(hostdevs, NameList(VM_HOSTDEVS_MAX)), "USB or PCI devices of its node; see hostdevs/list")
-        .since(RULES_CALLS)
-        .json_key("hostdevs")
-        .dropped_by(COPIES),
+    row(
+        "hostdev",
+        settable!(hostdevs, NameList(VM_HOSTDEVS_MAX)),
+        "the hostdevs, USB or PCI devices of its node, that it gets",
+    )
+    .since(RULES_CALLS)
+    .json_key("hostdevs")
+    .dropped_by(COPIES),
     row(
         "max-loss",
         settable!(max_loss_ms, Optional(Duration(MAX_LOSS_MS))),

@@ -9,7 +9,7 @@ use crate::transaction::Transaction;
 use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS};
 use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, VmTransition, VolumeId};
 use blixard_text::attrs::quote;
-use blixard_text::{Refusal, size, yes_no};
+use blixard_text::{Refusal, message, size, yes_no};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -122,7 +122,7 @@ pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeC
 
 impl NamedVolume {
     pub fn check_detached(&self) -> Result<(), Refusal> {
-        self.vm.map_or(Ok(()), |vm| Err(self.busy(&format!("it is attached to vm {vm}; detach it first"))))
+        self.vm.map_or(Ok(()), |vm| Err(self.busy(message!("it is attached to vm ", vm, "; detach it first"))))
     }
 }
 

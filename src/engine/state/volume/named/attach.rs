@@ -11,7 +11,7 @@ use crate::{
     AccessTarget, Contents, DiskId, EventKind, HaPolicy, NodeId, OperationKind, Permission, State, Usage, Vm, VmDraft,
     VmSpec, VmTransition,
 };
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, message};
 
 pub(crate) fn attach(
     tx: &mut Transaction<'_>,
@@ -104,7 +104,7 @@ pub(crate) fn check_volumes_deletable(state: &State, vm: &Vm) -> Result<(), Refu
 pub(crate) fn detach(state: &State, vm: &mut VmDraft, name: &str, force: bool) -> Result<VmTransition, Refusal> {
     let volume = state.volumes.existing_named(name)?;
     let Some(slot) = vm.devices.plug_of(volume.id).map(|plug| plug.slot) else {
-        let elsewhere = |other| Refusal::invalid(format!("invalid volume={name}: it is attached to vm {other}"));
+        let elsewhere = |other| Refusal::invalid(message!("invalid volume={name}: it is attached to vm ", other));
         return volume.vm.map_or(Ok(VmTransition::Unchanged), |other| Err(elsewhere(other)));
     };
     vm.admit_plugging(state)?;

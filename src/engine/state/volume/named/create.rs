@@ -11,11 +11,11 @@ use crate::vm::device::Plugged;
 use crate::vm::spec::UNIT_BYTES;
 use crate::volume::storage_id::is_ceph;
 use crate::{
-    AccessTarget, Contents, DiskFormat, DiskId, EventKind, Node, NodeId, OperationKind, Permission, Reply, SnapshotId,
-    State, Vm, VmDraft, VmId, VolumeId,
+    Contents, DiskFormat, DiskId, EventKind, Node, NodeId, OperationKind, Permission, Reply, SnapshotId, State, Vm,
+    VmDraft, VmId, VolumeId,
 };
 use blixard_text::attrs::quote;
-use blixard_text::{Refusal, size};
+use blixard_text::{Message, Refusal, message, size};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
@@ -78,9 +78,12 @@ pub(crate) fn create_volume(
     }
     changes.apply(tx, &mut volume)?;
     let nowhere = || {
-        Refusal::no_space(
-            "no capacity: no node that could create the volume takes new work; see nodes/list and storage/list",
-        )
+        Refusal::no_space(message!(
+            "no capacity: no node that could create the volume takes new work; see ",
+            Message::read("nodes/list"),
+            " and ",
+            Message::read("storage/list")
+        ))
     };
     start(tx, volume, origin, node.ok_or_else(nowhere)?).map(|id| Reply::Created(id.0))
 }
@@ -127,7 +130,7 @@ fn resolve(
         }
         VolumeSource::Snapshot { vm: id, snapshot: name, volume } => {
             let vm = state.vms.existing(*id)?;
-            tx.check_permission(AccessTarget::Vm(vm.id), Permission::Control, format_args!("vm {id}"))?;
+            tx.check_vm_permission(vm.id, Permission::Control)?;
             let (node, snapshot) = vm.snapshot_to_copy(state, name)?;
             let origin = |volume| VolumeOrigin::Snapshot { vm: vm.id, snapshot, volume };
             let Some(wanted) = volume else {

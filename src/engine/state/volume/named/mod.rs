@@ -30,7 +30,7 @@ pub use table::NamedVolumes;
 use crate::recovery::{FormerDisk, Kept};
 use crate::support::keyword_enum::words;
 use crate::{Contents, DiskId, NodeId, OperationId, SnapshotId, State, Usage, Vm, VmId, VolumeId};
-use blixard_text::{Refusal, name};
+use blixard_text::{Message, Refusal, message, name};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -243,7 +243,12 @@ impl NamedVolume {
     }
 
     fn check_unprotected(&self) -> Result<(), Refusal> {
-        if self.is_protected { Err(self.busy("it is protected; 'set protect=no' first")) } else { Ok(()) }
+        if !self.is_protected {
+            return Ok(());
+        }
+        let name = &self.name;
+        let remedy = Message::write(format!("volumes/{name}/ctl"), "set protect=no");
+        Err(Refusal::busy(message!("volume '{name}' is protected; lift that with ", remedy)))
     }
 
     /// Fails while only this record tells its node what the old files are, unless that node cannot take them over.
@@ -252,7 +257,7 @@ impl NamedVolume {
             return Ok(());
         };
         if !node.is_live() {
-            return Err(self.busy(&format!("it waits for node '{}'; if that never returns, forget it", node.name)));
+            return Err(self.busy(format!("it waits for node '{}'; if that never returns, forget it", node.name)));
         }
         if self.error.is_none() {
             return Err(self.busy("its node is taking over the old disk; wait for that"));
@@ -261,7 +266,7 @@ impl NamedVolume {
     }
 
     pub fn check_idle(&self) -> Result<(), Refusal> {
-        if self.work.is_some() { Err(self.busy(&format!("it is {}; wait for that", self.state()))) } else { Ok(()) }
+        if self.work.is_some() { Err(self.busy(format!("it is {}; wait for that", self.state()))) } else { Ok(()) }
     }
 
     /// The timestamp keeps it apart from the volumes that had its number before the cluster was restored.
@@ -305,7 +310,7 @@ impl NamedVolume {
         self.work = Some(VolumeWork { id: seq, task, operation: None, is_irreversible: false });
     }
 
-    fn busy(&self, reason: &str) -> Refusal {
-        Refusal::busy(format!("volume '{}' is busy: {reason}", self.name))
+    fn busy(&self, reason: impl Into<Message>) -> Refusal {
+        Refusal::busy(message!(format!("volume '{}' is busy: ", self.name), reason))
     }
 }

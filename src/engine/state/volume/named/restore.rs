@@ -10,7 +10,7 @@ use crate::volume::snapshot::clone::volume_node;
 use crate::{
     AccessTarget, Contents, EventKind, OperationKind, Permission, Reply, State, Vm, VmDraft, VmTransition, VolumeId,
 };
-use blixard_text::Refusal;
+use blixard_text::{Message, Refusal, message};
 use serde::{Deserialize, Serialize};
 
 /// What a backup records of a volume.
@@ -104,7 +104,9 @@ pub(crate) fn replace_missing(tx: &mut Transaction<'_>, name: &str, changes: &Vo
     }
     let vm = old.vm.map(|id| tx.state.vms.existing(id)).transpose()?;
     let node = vm.as_ref().and_then(|vm| vm.power.node).or_else(|| roomiest(tx.state, &volume, |_| true));
-    let node = node.ok_or_else(|| Refusal::no_space("no capacity: no node takes new work; see nodes/list"))?;
+    let node = node.ok_or_else(|| {
+        Refusal::no_space(message!("no capacity: no node takes new work; see ", Message::read("nodes/list")))
+    })?;
     remove_volume(tx, &old);
     if let Some(vm) = vm {
         tx.edit_vm(vm.id, |tx, vm| {

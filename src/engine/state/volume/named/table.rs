@@ -8,8 +8,8 @@ use crate::user::usage::UsageByOwner;
 use crate::vm::device::PlugPhase;
 use crate::volume::deleted::TOMBSTONES_MAX;
 use crate::{Change, NodeId, SnapshotId, Usage, Vm, VmId, VolumeId};
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
@@ -120,7 +120,12 @@ impl NamedVolumes {
     }
 
     pub(crate) fn existing_named(&self, name: &str) -> Result<&NamedVolume, Refusal> {
-        let missing = || Refusal::not_found(format!("volume '{}' was not found: see volumes/list", shown(name)));
+        let missing = || {
+            Refusal::not_found(message!(
+                format!("volume '{}' was not found: see ", shown(name)),
+                Message::read("volumes/list")
+            ))
+        };
         self.named(name).ok_or_else(missing)
     }
 

@@ -14,7 +14,7 @@ use crate::{
     AccessTarget, ActualState, Constraints, DiskJob, DiskJobEvent, NodeId, OperationKind, Permission, Reply,
     SnapshotId, State, Vm, VmDraft, VmSpec, Work,
 };
-use blixard_text::Refusal;
+use blixard_text::{Refusal, message};
 use std::sync::Arc;
 
 /// Creates a stopped VM with a job that copies the snapshot. The caller checks the right to read the source.
@@ -121,7 +121,7 @@ fn check_disk_fits(state: &State, vm: &Vm, node: NodeId) -> Result<(), Refusal> 
     let constraints = Constraints { node: state.nodes.get(node).map(|node| node.name.clone()), ..Default::default() };
     let spec = Arc::new(VmSpec { constraints, ..VmSpec::clone(&disk.spec) });
     place(state, &Vm { spec, ..disk }, None).map(drop).map_err(|refusal| {
-        Refusal::new(refusal.code, format!("{}; a clone is created on the node of its snapshot", refusal.message))
+        Refusal::new(refusal.code, message!(refusal.to_message(), "; a clone is created on the node of its snapshot"))
     })
 }
 

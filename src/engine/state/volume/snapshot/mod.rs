@@ -29,8 +29,8 @@ pub(crate) use verbs::{remove, revert, take, take_temporary};
 use crate::support::keyword_enum::words;
 use crate::vm::LastBoot;
 use crate::{SnapshotId, Vm, Volume};
-use blixard_text::Refusal;
 use blixard_text::attrs::shown;
+use blixard_text::{Message, Refusal, message};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -218,7 +218,10 @@ impl Vm {
     /// ENOENT.
     pub fn snapshot_named(&self, name: &str) -> Result<&Snapshot, Refusal> {
         self.volume.snapshots.iter().find(|snapshot| *snapshot.name == *name).ok_or_else(|| {
-            Refusal::not_found(format!("snapshot '{}' was not found: see vms/{}/snapshots/list", shown(name), self.id))
+            Refusal::not_found(message!(
+                format!("snapshot '{}' was not found: see ", shown(name)),
+                Message::read(format!("vms/{}/snapshots/list", self.id))
+            ))
         })
     }
 

@@ -84,7 +84,7 @@ fn daemons_outlive_their_session_and_the_host_daemon() {
     assert_eq!(output.status.code(), Some(125));
     assert!(String::from_utf8_lossy(&output.stderr).contains("the VM has stopped"), "{output:?}");
     assert_eq!(f.node.read("vms/web/wait"), "stopped\n");
-    f.fails("blixard exec web true", 125, "is not running");
+    f.fails("blixard exec web true", 125, "is stopped; start it with 'blixard start web'");
     f.fails("blixard console web", 1, "is not running");
     f.wait_for_no_sessions();
 }
