@@ -43,6 +43,7 @@ await runSteps([
   lists.resumeAfterLostConnection,
   lists.deleteSeveralVms,
   lists.filtersLiveInTheUrl,
+  lists.remedyIsAButton,
   cluster.jobOutputStaysText,
   cluster.createUserWithQuota,
   cluster.disableUser,

@@ -4,6 +4,7 @@ import { el } from "../ui/element.js";
 import { transferProgress } from "../ui/gauges.js";
 import { notice } from "../ui/layout.js";
 import { closeDialog } from "../ui/overlays.js";
+import { Reason } from "../ui/reason.js";
 import { ShellLine } from "../ui/shell-line.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
@@ -36,7 +37,7 @@ import { useSteps } from "./steps.js";
 export function FormDialog(props) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [values, setValues] = useState({ ...props.current, ...props.initial });
-  const { running, cancel, error, run } = useSteps(props.title, () => dialog.current !== null);
+  const { running, cancel, errors, run } = useSteps(props.title, () => dialog.current !== null);
   const mustStay = Boolean(running && !running.isOnNode);
   const fields = typeof props.fields === "function" ? props.fields(values) : props.fields ?? [];
   const steps = props.toSteps(assignmentsOf(fields, values, props));
@@ -74,7 +75,7 @@ export function FormDialog(props) {
       ),
       el("footer",
         h(ShellLine, { line: steps.map(({ shell }) => shell).join(" &&\n") }),
-        notice(error),
+        errors && notice([h(Reason, { message: errors[0] }), errors.slice(1).map((line) => `\n${line}`)]),
         running?.activity && (running.progress ?? transferProgress(`${running.activity}. ${advice}`, 0, 0)),
         el(".row",
           running?.activity && mustStay

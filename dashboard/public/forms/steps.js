@@ -19,7 +19,7 @@ export const callStep = (title, command) => ({
 
 /** The failure of a closed form is announced. @param {string} title @param {() => boolean} isOpen */
 export function useSteps(title, isOpen) {
-  const [state, setState] = useState(/** @type {{running?: Step, cancel?: () => void, error?: string}} */ ({}));
+  const [state, setState] = useState(/** @type {{running?: Step, cancel?: () => void, errors?: string[]}} */ ({}));
   // After a refusal, the corrected form must not create the same object again.
   const done = useRef(/** @type {Set<string>} */ (new Set()));
 
@@ -51,7 +51,7 @@ export function useSteps(title, isOpen) {
         await undo?.().then(() => done.current.delete(shell), () => {});
       }
       const lines = [reason, ...[...done.current].map((shell) => `Already done: ${shell}`)];
-      if (isOpen()) setState({ error: lines.join("\n") });
+      if (isOpen()) setState({ errors: lines });
       else announce(title, lines, true);
       return false;
     } finally {

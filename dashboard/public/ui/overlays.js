@@ -4,6 +4,7 @@ import { Store, useStore } from "../live/store.js";
 import { h } from "../vendor/preact.js";
 import { el } from "./element.js";
 import { icon } from "./icons.js";
+import { Reason } from "./reason.js";
 
 const ANNOUNCEMENT_MS = 8000;
 /** More would cover the page. */
@@ -41,7 +42,8 @@ export function Overlays() {
     useStore(dialog),
     el(".announcement", { role: "status" }, useStore(announcements).slice(-SHOWN_MAX).map((shown) =>
       el(shown.isFailure ? ".card.failure" : ".card",
-        el("div", el("strong", shown.title), shown.details.map((line) => el("p.muted", line))),
+        el("div", el("strong", shown.title), shown.details.map((line, index) =>
+          el("p.muted", shown.isFailure && index === 0 ? h(Reason, { message: line }) : line))),
         el("button.icon-button", { title: "Dismiss", onClick: () => dismiss(shown) }, icon("close")),
       ))),
   ];

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
-import { follow, press, see, submit } from "../page.js";
+import { follow, press, see, submit, unfold, visit } from "../page.js";
 import { blixard } from "../support.js";
 
 /** @import { Page } from "playwright-core" */
@@ -44,6 +44,20 @@ export async function deleteSeveralVms(page) {
   await see(page, "dialog", "Delete 10 VMs");
   await submit(page, "Delete");
   assert.deepEqual(blixard("list").match(/bulk-5\d?/g), ["bulk-55"]);
+}
+
+/** @param {Page} page */
+export async function remedyIsAButton(page) {
+  await visit(page, "vms/bulk-55");
+  await unfold(page, "More");
+  await press(page, "Delete");
+  // The page would not offer to delete a VM that is protected already.
+  blixard("set", "bulk-55", "protect=yes");
+  await assert.rejects(submit(page, "Delete"), /VM bulk-55 is protected/);
+  await press(page.getByRole("dialog"), "set protect=no");
+  await see(page, "dialog", "set protect=no: accepted");
+  await press(page.getByRole("dialog"), "Close");
+  assert.doesNotMatch(blixard("cat", "vms/bulk-55/spec"), /protect=yes/);
 }
 
 /** @param {Page} page */
