@@ -116,12 +116,42 @@ has_records() {
     guest "$1" "dd if=/dev/vda skip=1 count=$2 2>/dev/null | tr -d '\\0'" | cmp - <(seq "$2")
 }
 
-# documented PAGE[#ANCHOR] NUMBER: prints a block of commands from the docs, counted from the top or from a heading.
+# documented PAGE[#ANCHOR] [NUMBER]: prints the indented blocks of a section of the manual, each followed by an empty
+# line. With a number it prints only that block, counted from the heading on, also beyond its section.
 documented() {
-    awk -v RS= -v anchor="$(cut -s -d '#' -f 2 <<<"$1")" -v wanted="$2" '
-        /^#+ / { heading = tolower($0); sub(/^#+ /, "", heading); gsub(/[^a-z0-9 -]/, "", heading); gsub(/ /, "-", heading) }
+    awk -v RS= -v anchor="$(cut -s -d '#' -f 2 <<<"$1")" -v wanted="${2-}" '
+        /^#+ / {
+            heading = tolower($0); sub(/^#+ /, "", heading); gsub(/[^a-z0-9 _-]/, "", heading); gsub(/ /, "-", heading)
+            if (has_begun && wanted == "") exit
+        }
         anchor == "" || heading == anchor { has_begun = 1 }
-        has_begun && /^    / && ++seen == wanted' "$REPOSITORY/docs/${1%#*}"
+        has_begun && /^    / && (++seen == wanted || wanted == "") { print $0 "\n" }' "$REPOSITORY/docs/${1%#*}"
+}
+
+# commands_of PAGE#ANCHOR [NUMBER]: prints those blocks as a script. A block with prompts also shows output, which is
+# left out.
+commands_of() {
+    documented "$@" | awk '
+        !is_in_block { has_prompts = /^    \$ / }
+        { is_in_block = NF > 0; sub(/^    /, "") }
+        !has_prompts || continues || sub(/^\$ /, "") { print; continues = /[\\|]$/ }'
+}
+
+# follow PAGE#ANCHOR [NUMBER...]: runs a section's blocks, or those with these numbers, in $SCRATCH/home. The sed script
+# $here adapts them to the test. What they print is in $SCRATCH/output.
+follow() {
+    local number
+    {
+        [ $# -gt 1 ] || commands_of "$1"
+        for number in "${@:2}"; do commands_of "$1" "$number"; done
+    } | sed "${here-}; s|/n/blixard|$SCRATCH/alpha/n|g" >"$SCRATCH/script"
+    grep -q . "$SCRATCH/script" || { echo "no commands in $*"; return 1; }
+    mkdir -p "$SCRATCH/home"
+    env -C "$SCRATCH/home" -u BASH_ENV timeout 300 bash -e -o pipefail "$SCRATCH/script" </dev/null \
+        >"$SCRATCH/output" 2>&1 && return
+    echo "failed: $*"
+    cat "$SCRATCH/script" "$SCRATCH/output"
+    return 1
 }
 
 # disk_in_ceph VM: prints the RBD image.
