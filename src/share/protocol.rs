@@ -184,6 +184,10 @@ pub enum Notice {
     ServiceStartedBefore,
     /// The guest could not store that this share will return, for this reason. It needs the same.
     Unrecorded(String),
+    /// The guest has kept the mount of a lost connection, and its programs go on using it. It needs the same.
+    Resumed,
+    /// This file of the share has lost a lock or a write, or is open and was deleted. It follows [`Notice::Resumed`].
+    Harmed(OsString),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -270,7 +274,7 @@ pub enum Reply {
 }
 
 /// Where and how the guest mounts the directory.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountSpec {
     pub path: OsString,
     /// In a mount namespace of its own.
@@ -286,7 +290,7 @@ pub struct MountSpec {
 }
 
 /// What version 2 adds to a [`MountSpec`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountExtras {
     /// The server's machine and directory, which the server fills in.
     pub origin: Option<String>,

@@ -19,11 +19,13 @@ use rustix::mount::{mount_bind, mount_change, move_mount, open_tree, unmount};
 
 use super::file_system::{FileSystem, Layout};
 use super::kept::KeptPoints;
+use super::link::Recipient;
+use super::lost::LostShares;
 use super::namespace::MountNamespace;
 use super::nodes::ShareNumber;
 use super::origin::Origin;
-use super::{mount_point, own_mount};
-use crate::protocol::{Start, hashed_id};
+use super::{Share, mount_point, own_mount};
+use crate::protocol::{MountSpec, Request, Start, hashed_id};
 
 pub struct CommonFileSystem {
     /// Where its root is mounted while a share is added, and the namespace of that path. On an old kernel it stays.
@@ -31,6 +33,7 @@ pub struct CommonFileSystem {
     home: MountNamespace,
     proc: File,
     pub(super) kept: Arc<KeptPoints>,
+    lost: LostShares,
     state: Mutex<State>,
     /// Held while a share is mounted for all processes, so that it sees which others it will cover.
     mounting: Mutex<()>,
@@ -56,7 +59,15 @@ impl CommonFileSystem {
         let proc = File::open("/proc")?;
         let home = MountNamespace::of_this_thread(&proc)?;
         let kept = Arc::new(KeptPoints::open(records));
-        Ok(CommonFileSystem { point, home, proc, kept, state: Mutex::default(), mounting: Mutex::default() })
+        Ok(CommonFileSystem {
+            point,
+            home,
+            proc,
+            kept,
+            lost: LostShares::default(),
+            state: Mutex::default(),
+            mounting: Mutex::default(),
+        })
     }
 
     /// Call this before a share gets a namespace of its own. An old kernel cannot add the root to that later.
@@ -67,6 +78,34 @@ impl CommonFileSystem {
             self.file_system(start, &origin)?;
         }
         Ok(())
+    }
+
+    /// Keeps a share mounted that [`Share::serve`] has returned. Returns when its client is back, or at its end.
+    pub fn hold(&self, share: Share) {
+        self.lost.hold(share);
+    }
+
+    /// Ends the shares that wait for their clients, and lets no other wait.
+    pub fn stop_holding(&self) {
+        self.lost.close();
+    }
+
+    /// The share that this client has lost. Fails if that still has its old connection, so that the client tries again.
+    pub(super) fn take_lost(&self, spec: &MountSpec) -> io::Result<Option<Share>> {
+        if let Some(share) = self.lost.take(spec) {
+            return Ok(Some(share));
+        }
+        let Some(file_system) = self.state.lock().file_system.clone() else { return Ok(None) };
+        for share in file_system.shares.all() {
+            if let Some(path) = &share.kept_at
+                && share.spec == *spec
+            {
+                // Only a pending request reveals that a connection has gone silent.
+                let _lost_already = share.files.link.send(&[Request::Space], Recipient::Nobody);
+                mount_point::check_is_free(path, false)?;
+            }
+        }
+        Ok(None)
     }
 
     /// Unmounts the shares with `--keep` that a new one at this path would cover. Their clients then mount them on top

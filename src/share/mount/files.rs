@@ -259,7 +259,12 @@ impl Files {
 
     /// Has the server open the file of a reader who has done without that so far.
     pub(super) fn ensure_open_on_server(&self, id: FileId, handle: Handle) -> Result<(), Errno> {
-        let is_held = self.inode(id)?.opens.get(&handle).ok_or(Errno::EBADF)?.is_held;
+        let inode = self.inode(id)?;
+        let &Open { is_held, is_lost, .. } = inode.opens.get(&handle).ok_or(Errno::EBADF)?;
+        drop(inode);
+        if is_lost {
+            return Err(Errno::ENOTCONN);
+        }
         if !is_held {
             self.open_on_server(id, handle, false)?;
             self.unheld.lock().remove(&handle);
@@ -267,7 +272,7 @@ impl Files {
         Ok(())
     }
 
-    fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
+    pub(super) fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
         let open =
             |through| self.call_unless_reserved(Request::Open { target: self.target(id, through)?, handle, writes });
         let pin = if writes { None } else { self.inode(id)?.pin() };
@@ -316,13 +321,19 @@ impl Files {
 
     /// Write-behind. Only the first write waits, because a shell ignores errors at the close.
     pub(super) fn write(&self, id: FileId, handle: Handle, request: Request, must_wait: bool) -> Result<(), Errno> {
+        let has_connection = self.link.wait_for_return().is_ok();
         let mut inode = self.inode(id)?;
         let open = inode.opens.get_mut(&handle).ok_or(Errno::EBADF)?;
+        if !has_connection || open.is_lost {
+            inode.has_lost_write = true;
+            return Err(Errno::ENOTCONN);
+        }
         let has_written = std::mem::replace(&mut open.has_written, true);
         let has_failed = open.error.is_some();
         drop(inode);
-        if !has_failed {
-            self.link.send(&[request], Recipient::Writers(id))?;
+        if !has_failed && let Err(errno) = self.link.send(&[request], Recipient::Writers(id)) {
+            self.inode(id)?.has_lost_write = true;
+            return Err(errno);
         }
         // Checked after the send, so that the share's end either waits for this write or fails it.
         let is_ending = !self.link.is_serving();

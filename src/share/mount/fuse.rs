@@ -21,7 +21,7 @@ use crate::protocol::{
 
 /// The handle of a file that this process has opened itself. No other file has it.
 const OWN_HANDLE: FileHandle = FileHandle(0);
-/// The error for a node whose share has ended.
+/// The error for a node whose share has ended, or has lost its client.
 const ENDED: Errno = Errno::ENOTCONN;
 
 pub(super) struct Router {
@@ -107,10 +107,14 @@ impl Filesystem for Router {
                 modified: new_time(modified),
             })
         });
-        match set {
-            Ok(_) => share.reply_attributes(caller, id, reply),
-            Err(errno) => reply.error(errno),
+        if let Err(errno) = set {
+            return reply.error(errno);
         }
+        let is_written_anew = size == Some(0);
+        if is_written_anew && let Ok(mut inode) = share.files.inode(id) {
+            inode.has_lost_write = false;
+        }
+        share.reply_attributes(caller, id, reply);
     }
 
     fn readlink(&self, _: &Caller, id: INodeNo, reply: ReplyData) {
@@ -260,7 +264,7 @@ impl Filesystem for Router {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let Some((share, id)) = self.shares.file(id) else { return reply.error(ENDED) };
+        let Some((share, id)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
         // The kernel keeps the errors of mapped pages itself.
         let is_writeback = kind.contains(WriteFlags::FUSE_WRITE_CACHE);
         let appends = has_any(flags.0, OFlags::APPEND) && !is_writeback;
@@ -295,7 +299,7 @@ impl Filesystem for Router {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let Some((share, id)) = self.shares.file(id) else { return reply.error(ENDED) };
+        let Some((share, id)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
         share.locks.on_last_close(id, handle.0);
         share.files.close(id, handle.0);
         reply.ok();
@@ -379,13 +383,14 @@ impl Filesystem for Router {
     }
 
     fn releasedir(&self, _: &Caller, id: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        let Some((share, _)) = self.shares.file(id) else { return reply.error(ENDED) };
+        let Some((share, _)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
         share.names.listings.lock().remove(&handle.0);
         reply.ok();
     }
 
     fn statfs(&self, _: &Caller, id: INodeNo, reply: ReplyStatfs) {
-        let Some((share, _)) = self.shares.file(id) else { return reply.error(ENDED) };
+        // `df` need not wait for a lost client, and another share recognises the mount by this error.
+        let Some((share, _)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
         match share.files.link.call(Request::Space) {
             Ok(Reply::Space { block_bytes, blocks, free_blocks, files, free_files }) => {
                 reply.statfs(

@@ -54,6 +54,7 @@ impl KeptPoints {
         if !self.contains(point) {
             return false;
         }
+        let _gone_already = mount_point::unmount_if_disconnected(point);
         mount_point::release(point);
         self.remove(point);
         true

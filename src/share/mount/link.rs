@@ -1,11 +1,12 @@
 //! The guest's connection to the server: pipelined requests, and the state that their answers change.
 //!
 //! The thread that receives never waits for the kernel, which may be waiting for an answer.
+//!
+//! The link of a share with `--keep` outlasts its connection, and gets another when the client [returns](super::lost).
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuser::{Errno, FileHandle, FopenFlags, ReplyOpen};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -13,11 +14,13 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::events::Batch;
 use super::prefetch::Prefetcher;
 use super::replica::{Invalidation, Replica};
-use super::stream::{EndSignal, Stream};
-use crate::protocol::{self, DATA_BYTES_MAX, FileId, Handle, Message, Reply, Request, Start, Version};
+use super::stream::{Connection, EndSignal, Stream};
+use crate::protocol::{self, FileId, Handle, Message, Reply, Request, Start, Version};
 
-/// The share ends if a request is pending and nothing arrives for this long, or at most twice that.
+/// The connection is cut if a request is pending and nothing arrives for this long, or at most twice that.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Programs wait for a lost client until it has been away for this long. No signal interrupts that wait.
+const OUTAGE_WAIT: Duration = Duration::from_secs(15);
 
 /// Who gets the reply to a request.
 #[derive(Clone, Copy)]
@@ -47,6 +50,12 @@ pub(super) struct State {
     /// The server has asked for the end.
     pub(super) is_dismissed: bool,
     phase: Phase,
+    /// Cuts the connection. None while there is none.
+    cut: Option<EndSignal>,
+    /// A lost connection does not end the share.
+    pub(super) awaits_return: bool,
+    /// When the connection was lost, until the files work again.
+    outage: Option<Instant>,
     /// The batches of invalidations that were taken, and those of them that the kernel has got.
     batches_taken: u64,
     batches_done: u64,
@@ -58,7 +67,7 @@ pub(super) struct Link {
     /// The version of the protocol that the server speaks.
     pub(super) version: Version,
     /// Locked before `state`.
-    output: Mutex<BufWriter<Stream>>,
+    output: Mutex<Option<BufWriter<Stream>>>,
     pub(super) end_signal: EndSignal,
     state: Mutex<State>,
     on_answer: Condvar,
@@ -69,10 +78,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Also returns the input for [`Link::receive_all`].
-    pub(super) fn new(start: &Start, input: File, output: File) -> io::Result<(Link, BufReader<Stream>)> {
-        let end_signal = EndSignal::new()?;
-        let input = BufReader::with_capacity(DATA_BYTES_MAX as usize, Stream::new(input, end_signal.clone())?);
+    /// It has no connection yet.
+    pub(super) fn new(start: &Start) -> io::Result<Link> {
         let state = State {
             replica: Replica::new(start.root.clone()),
             prefetcher: Prefetcher::default(),
@@ -82,22 +89,46 @@ impl Link {
             messages: 0,
             is_dismissed: false,
             phase: Phase::Serving,
+            cut: None,
+            awaits_return: false,
+            outage: None,
             batches_taken: 0,
             batches_done: 0,
             delayed_opens: HashMap::new(),
         };
-        let link = Link {
+        Ok(Link {
             version: start.version,
-            output: Mutex::new(BufWriter::new(Stream::new(output, end_signal.clone())?)),
-            end_signal,
+            output: Mutex::default(),
+            end_signal: EndSignal::new()?,
             state: Mutex::new(state),
             on_answer: Condvar::new(),
             on_invalidation: Condvar::new(),
             on_invalidated: Condvar::new(),
             on_event: Condvar::new(),
             on_phase: Condvar::new(),
-        };
-        Ok((link, input))
+        })
+    }
+
+    /// Returns the input for [`Link::receive_all`].
+    pub(super) fn connect(&self, connection: Connection) -> BufReader<Stream> {
+        let mut output = self.output.lock();
+        *output = Some(connection.output);
+        let mut state = self.state();
+        if state.phase == Phase::Ended {
+            connection.cut.raise();
+        }
+        state.cut = Some(connection.cut);
+        if state.outage.is_some() {
+            // However long it has lasted, its end is near.
+            state.outage = Some(Instant::now());
+        }
+        self.on_phase.notify_all();
+        connection.input
+    }
+
+    /// The thread that receives then fails the pending requests.
+    pub(super) fn cut(&self) {
+        self.state().cut.iter().for_each(EndSignal::raise);
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -112,6 +143,7 @@ impl Link {
     /// Returns the number of the first request.
     pub(super) fn send(&self, requests: &[Request], recipient: Recipient) -> Result<u64, Errno> {
         let mut output = self.output.lock();
+        let Some(output) = output.as_mut() else { return Err(Errno::ENOTCONN) };
         let mut state = self.state();
         if state.phase == Phase::Ended {
             return Err(Errno::ENOTCONN);
@@ -124,7 +156,7 @@ impl Link {
         drop(state);
         let sent = requests.iter().try_for_each(|request| protocol::send(&mut *output, request));
         if sent.and_then(|()| output.flush()).is_err() {
-            self.end();
+            self.cut();
             return Err(Errno::ENOTCONN);
         }
         Ok(first)
@@ -137,7 +169,25 @@ impl Link {
         if state.answered < number { Err(Errno::ENOTCONN) } else { Ok(state) }
     }
 
-    pub(super) fn receive_all(&self, mut input: impl Read) {
+    /// Returns when the connection is lost.
+    pub(super) fn receive_all(&self, input: impl Read) {
+        self.receive_messages(input);
+        // A sender may be blocked with the lock of the output.
+        self.cut();
+        let mut output = self.output.lock();
+        *output = None;
+        let mut state = self.state();
+        if !state.awaits_return || state.phase != Phase::Serving {
+            drop(state);
+            return self.end();
+        }
+        state.begin_outage();
+        for waiters in [&self.on_answer, &self.on_invalidation, &self.on_phase] {
+            waiters.notify_all();
+        }
+    }
+
+    fn receive_messages(&self, mut input: impl Read) {
         while let Ok((message, _)) = protocol::receive_message(&mut input) {
             let state = &mut *self.state();
             state.messages += 1;
@@ -230,19 +280,53 @@ impl Link {
         self.on_phase.notify_all();
     }
 
+    /// Returns when the share begins to end, or has lost its connection.
     pub(super) fn wait_while_serving(&self) {
-        self.on_phase.wait_while(&mut self.state(), |state| state.phase == Phase::Serving);
+        self.on_phase.wait_while(&mut self.state(), |state| state.phase == Phase::Serving && state.cut.is_some());
     }
 
-    /// Returns when the server has stopped answering, or at the end.
-    pub(super) fn wait_for_silence(&self) {
+    /// True if the share has no connection, but could go on with another.
+    pub(super) fn is_lost(&self) -> bool {
+        self.state().is_lost()
+    }
+
+    pub(super) fn wait_while_lost(&self) {
+        self.on_phase.wait_while(&mut self.state(), |state| state.is_lost());
+    }
+
+    /// Makes a program's request wait during an outage. Fails once that has lasted too long.
+    pub(super) fn wait_for_return(&self) -> Result<(), Errno> {
+        let mut state = self.state();
+        while let Some(since) = state.outage {
+            if state.phase != Phase::Serving || self.on_phase.wait_until(&mut state, since + OUTAGE_WAIT).timed_out() {
+                return Err(Errno::ENOTCONN);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the waiting requests pass, unless the new connection is lost too.
+    pub(super) fn end_outage(&self) {
+        let mut state = self.state();
+        if state.cut.is_some() {
+            state.outage = None;
+            self.on_phase.notify_all();
+        }
+    }
+
+    pub(super) fn wait_for_end(&self) {
+        self.on_phase.wait_while(&mut self.state(), |state| state.phase != Phase::Ended);
+    }
+
+    /// Cuts each connection whose server has stopped answering. Returns at the end.
+    pub(super) fn cut_when_silent(&self) {
         let mut state = self.state();
         while state.phase != Phase::Ended {
             let messages = state.messages;
             let is_waiting = !state.pending.is_empty();
             let has_timed_out = self.on_phase.wait_for(&mut state, SILENCE_MAX).timed_out();
             if has_timed_out && is_waiting && state.messages == messages {
-                return;
+                state.cut.iter().for_each(EndSignal::raise);
             }
         }
     }
@@ -259,6 +343,7 @@ impl Link {
     pub(super) fn end(&self) {
         self.state().phase = Phase::Ended;
         self.state().delayed_opens.clear();
+        self.cut();
         self.end_signal.raise();
         for waiters in [&self.on_answer, &self.on_invalidation, &self.on_invalidated, &self.on_event, &self.on_phase] {
             waiters.notify_all();
@@ -270,6 +355,23 @@ impl State {
     /// True if the kernel may still have cached something that has changed.
     pub(super) fn is_invalidating(&self) -> bool {
         self.batches_done < self.batches_taken || !self.replica.invalidations.is_empty()
+    }
+
+    fn is_lost(&self) -> bool {
+        self.phase == Phase::Serving && self.cut.is_none()
+    }
+
+    /// The server may or may not have carried out the pending requests, so none of them is repeated.
+    fn begin_outage(&mut self) {
+        self.cut = None;
+        self.outage.get_or_insert_with(Instant::now);
+        self.replica.drop_unfinished_listing();
+        while let Some(&recipient) = self.pending.front() {
+            if let Recipient::Writers(id) = recipient {
+                self.replica.lose_write(id);
+            }
+            self.deliver(Err(Errno::ENOTCONN));
+        }
     }
 
     fn deliver(&mut self, reply: Result<Reply, Errno>) {

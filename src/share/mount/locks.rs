@@ -80,6 +80,7 @@ impl Locks {
         let mut has_locks = false;
         for (number, open) in &mut self.files.inode(file)?.opens {
             has_locks |= open.lock_owners.remove(&owner);
+            open.lock_holders.remove(&Some(owner));
             if *number == handle && open.has_locked {
                 open.last_close = Some(Instant::now());
             }
@@ -182,11 +183,23 @@ impl Worker {
         let dir = inode.names.last().map_or(ROOT, |place| place.dir);
         let open = inode.opens.get_mut(&handle).ok_or(Errno::EBADF)?;
         open.has_locked = true;
-        if let LockKind::Bytes(owner, _) = kind {
-            open.lock_owners.insert(owner);
-        }
+        let (holder, is_whole_file) = match kind {
+            LockKind::Bytes(owner, range) => (Some(owner), range == Range::WHOLE),
+            LockKind::File => (None, true),
+        };
+        open.lock_owners.extend(holder);
+        // It is recorded first, because the connection may be lost just after the answer.
+        let is_new_holder = mode != LockMode::Unlocked && open.lock_holders.insert(holder);
         drop(inode);
-        self.files.link.call(Request::Lock { handle, kind, mode, dir })?;
+        let outcome = self.files.link.call(Request::Lock { handle, kind, mode, dir });
+        let holds_nothing = match outcome {
+            Ok(_) => mode == LockMode::Unlocked && is_whole_file,
+            Err(_) => is_new_holder,
+        };
+        if holds_nothing && let Some(open) = self.files.inode(file)?.opens.get_mut(&handle) {
+            open.lock_holders.remove(&holder);
+        }
+        outcome?;
         if mode != LockMode::Unlocked {
             self.files.link.wait_for_invalidations()?;
         }

@@ -11,6 +11,7 @@ mod kept;
 mod link;
 mod local;
 mod locks;
+mod lost;
 mod mount_point;
 mod move_guard;
 mod names;
@@ -23,6 +24,7 @@ mod prefetch;
 mod replay;
 mod replica;
 mod replies;
+mod resume;
 mod seal;
 mod shares;
 mod staging;
@@ -31,13 +33,12 @@ mod system_call;
 mod uncovered;
 
 use std::fs::File;
-use std::io::{self, BufReader};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use blixard_util::task::TaskKind;
 use parking_lot::Mutex;
-use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use crate::protocol::{Notice, Place, ROOT, Request, Start};
@@ -63,20 +64,25 @@ use replay::Replay;
 use replica::Invalidation;
 use replies::Replies;
 use staging::Staging;
-use stream::Stream;
+use stream::{Connection, EndSignal};
 
 static THREAD: TaskKind = TaskKind::new("share");
 
 const FS_TYPE: &str = "fuse.blixard-share";
 const GUARD_SOURCE: &str = "blixard-guard";
 const MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOATIME);
+const HARMED_FILES_REPORTED_MAX: usize = 8;
 
 /// Dropping it unmounts the share, and fails the requests of those who still use it.
 pub struct Share {
     pub start: Start,
     link: Arc<Link>,
-    /// None once a thread reads it.
-    input: Option<BufReader<Stream>>,
+    /// None once the link has it.
+    connection: Option<Connection>,
+    /// Cuts that connection.
+    cut: EndSignal,
+    /// None until it is mounted.
+    files: Option<Arc<Files>>,
     own_mount: Arc<OwnMount>,
     mount_point: Option<MountPoint>,
     /// Parents come first.
@@ -99,13 +105,15 @@ struct Member {
 impl Share {
     /// It starts no thread, so the caller can still change namespaces.
     pub fn new(start: Start, input: File, output: File) -> io::Result<Share> {
-        let (link, input) = Link::new(&start, input, output)?;
-        let link = Arc::new(link);
+        let connection = Connection::new(input, output)?;
+        let link = Arc::new(Link::new(&start)?);
         let own_mount = Arc::new(OwnMount::new(link.clone()));
         Ok(Share {
             start,
             link,
-            input: Some(input),
+            cut: connection.cut.clone(),
+            connection: Some(connection),
+            files: None,
             own_mount,
             mount_point: None,
             invented: Vec::new(),
@@ -116,9 +124,16 @@ impl Share {
     }
 
     /// Mounts it in this thread's namespace. All files appear to have the uid and gid of `owner`. Without `common`, the
-    /// share is a file system of its own.
+    /// share is a file system of its own. A client that returns gets the mount that it has lost.
     pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles, common: Option<&CommonFileSystem>) -> io::Result<()> {
         let spec = self.start.spec.clone();
+        if let Some(common) = common
+            && let Some(lost) = common.take_lost(&spec)?
+        {
+            return self.resume(lost);
+        }
+        self.connect()?;
+        self.spawn(Link::cut_when_silent)?;
         let mounting = match common {
             Some(common) if !spec.is_private => Some(common.make_way(spec.path.as_ref())?),
             _ => None,
@@ -129,9 +144,6 @@ impl Share {
         }
         let proc = local.proc.clone();
         let local = self.local_directories(&path, local)?;
-        let input = self.input.take().ok_or(Errno::BUSY)?;
-        self.spawn(move |link| link.receive_all(input))?;
-        self.spawn(Link::wait_for_silence)?;
 
         let origin = Origin::of_share(&spec);
         let common = common.zip(origin.as_ref());
@@ -171,7 +183,39 @@ impl Share {
             let failed = |error| io::Error::other(format!("--local {}: {error}", directory.path.display()));
             directory.create(|| ()).map_err(failed)?;
         }
-        self.follow_mount_table(MountTable::open(&proc)?, path, member)
+        self.files = Some(files);
+        self.follow_mount_table(MountTable::open(&proc)?, &path, member)
+    }
+
+    /// Gives the link its connection, unless that is done.
+    fn connect(&mut self) -> io::Result<()> {
+        let Some(connection) = self.connection.take() else { return Ok(()) };
+        let input = self.link.connect(connection);
+        let link = self.link.clone();
+        let receive = move || {
+            let on_panic = EndOnDrop(Some(link.clone()));
+            link.receive_all(input);
+            on_panic.cancel();
+        };
+        THREAD.thread(receive).map(drop).inspect_err(|_| self.link.end())
+    }
+
+    /// Becomes the lost share, with this one's connection.
+    fn resume(&mut self, mut lost: Share) -> io::Result<()> {
+        lost.connection = self.connection.take();
+        lost.cut = self.cut.clone();
+        *self = lost;
+        self.connect()?;
+        let Some(files) = &self.files else { return Ok(()) };
+        // If this connection is lost too, `serve` finds that out.
+        let Ok(harmed) = resume::resume(files) else { return Ok(()) };
+        if self.start.spec.extras.knows_service_notice {
+            self.notify(Notice::Resumed);
+            for path in harmed.into_iter().take(HARMED_FILES_REPORTED_MAX) {
+                self.notify(Notice::Harmed(path.into()));
+            }
+        }
+        Ok(())
     }
 
     /// Where all of the guest's processes see it. None for the share of a command.
@@ -268,51 +312,97 @@ impl Share {
         };
         let origin_depth = Origin::of_share(&self.start.spec).map_or(0, |origin| origin.names().count());
         let kept_at = self.start.spec.extras.is_kept.then(|| path.to_owned());
-        Ok(Frontend { files, names, locks, replies, own_mount, origin_depth, kept_at })
+        Ok(Frontend { files, names, locks, replies, own_mount, origin_depth, kept_at, spec: self.start.spec.clone() })
     }
 
     /// Reports the other mounts to the file system, and ends the share at its unmount. This process's own mount keeps
     /// the file system alive, so the kernel does not report that.
-    fn follow_mount_table(&self, mut table: MountTable, path: PathBuf, member: Member) -> io::Result<()> {
+    fn follow_mount_table(&self, mut table: MountTable, path: &Path, member: Member) -> io::Result<()> {
         member.file_system.set_mounts(member.number, table.shares()?);
         let is_private = self.start.spec.is_private;
+        // Another share may take the path at once.
+        let own = mount_point::share_at(path);
         self.spawn(move |link| {
-            while (is_private || is_mounted(&path)) && table.wait_for_change(&link.end_signal).is_ok() {
+            let is_in_use = || is_private || own.as_ref().is_some_and(is_mounted);
+            while is_in_use() && table.wait_for_change(&link.end_signal).is_ok() {
                 member.file_system.set_mounts(member.number, table.shares().unwrap_or_default());
             }
             link.begin_end();
-            link.wait_for_silence();
+            link.wait_for_end();
         })
     }
 
     /// Ends the share when `wait` returns, which runs on a thread of its own.
-    pub fn end_after(&self, wait: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    fn end_after(&self, wait: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.spawn(|_| wait())
     }
 
-    /// Tells the server whether the share is mounted. If so, serves it until its end. The files still work during
-    /// `before_end`, unless the connection has failed.
-    pub fn serve(mut self, mounted: Result<(), String>, before_end: impl FnOnce()) {
+    /// Cuts the connection when `wait` returns, which runs on a thread of its own.
+    pub fn cut_after(&self, wait: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let cut = self.cut.clone();
+        let wait_and_cut = move || {
+            wait();
+            cut.raise();
+        };
+        THREAD.thread(wait_and_cut).map(drop)
+    }
+
+    /// Tells the server whether the share is mounted. If so, serves it for as long as the connection lasts. The files
+    /// still work during `before_end`, unless the connection has failed.
+    ///
+    /// Returns the share, still mounted, if its client will return. Pass it to [`CommonFileSystem::hold`].
+    #[must_use]
+    pub fn serve(mut self, mounted: Result<(), String>, before_end: impl FnOnce()) -> Option<Share> {
         let is_mounted = mounted.is_ok();
-        if self.link.send(&[Request::Mounted(mounted)], Recipient::Nobody).is_err() || !is_mounted {
-            self.is_lost = self.mount_point.as_ref().is_some_and(|point| point.was_abandoned);
-            return;
+        let is_kept = self.start.spec.extras.is_kept;
+        // Only a common file system lets a client find its share again.
+        let awaits_return = is_mounted && is_kept && self.kept.is_some();
+        self.link.state().awaits_return = awaits_return;
+        let _fails_the_send = self.connect();
+        let is_reported = self.link.send(&[Request::Mounted(mounted)], Recipient::Nobody).is_ok();
+        if !awaits_return && (!is_mounted || !is_reported) {
+            self.is_lost |= self.mount_point.as_ref().is_some_and(|point| point.was_abandoned);
+            return None;
         }
         self.link.wait_while_serving();
+        if self.link.is_lost() && self.is_nested() {
+            self.link.end();
+        }
         before_end();
+        if self.link.is_lost() {
+            self.is_lost = true;
+            return Some(self);
+        }
         let unfinished = self.link.state().replica.open_for_writing();
         for id in unfinished {
             self.own_mount.write_back(id);
         }
         // A guest that shuts down unmounts the share too, but its client will mount it again.
-        let will_return = self.start.spec.extras.is_kept && !self.link.state().is_dismissed;
+        let will_return = is_kept && !self.link.state().is_dismissed;
         self.is_lost = !self.link.drain() || will_return;
+        None
+    }
+
+    /// Such shares get new mounts, because the order of their return decides which covers which.
+    fn is_nested(&self) -> bool {
+        let (Some(kept), Some(path)) = (&self.kept, self.public_path()) else { return false };
+        mount_point::is_inside_share(path) || !kept.below(path).is_empty()
+    }
+
+    /// Ends a lost share without a change to its mount point, which may have passed to another share.
+    fn abandon(mut self) {
+        self.mount_point = None;
     }
 
     /// The share needs all its threads, so it ends with the first of them.
     fn spawn(&self, work: impl FnOnce(&Link) + Send + 'static) -> io::Result<()> {
-        let link = EndOnDrop(self.link.clone());
-        THREAD.thread(move || work(&link.0)).map(drop)
+        let link = self.link.clone();
+        let end = EndOnDrop(Some(link.clone()));
+        let work_and_end = move || {
+            work(&link);
+            drop(end);
+        };
+        THREAD.thread(work_and_end).map(drop)
     }
 }
 
@@ -348,11 +438,19 @@ impl Drop for Share {
     }
 }
 
-struct EndOnDrop(Arc<Link>);
+struct EndOnDrop(Option<Arc<Link>>);
+
+impl EndOnDrop {
+    fn cancel(mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.0.end();
+        if let Some(link) = &self.0 {
+            link.end();
+        }
     }
 }
 

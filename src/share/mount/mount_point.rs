@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use blixard_util::mountinfo;
+use blixard_util::mountinfo::{self, Mount};
 use rustix::fs::{FsWord, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
@@ -36,10 +36,7 @@ pub(super) struct MountPoint {
 impl MountPoint {
     pub(super) fn prepare(spec: &MountSpec, invented: &mut Vec<InventedUse>) -> io::Result<MountPoint> {
         let path = Path::new(&spec.path);
-        if matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN)) {
-            // Its process was killed.
-            unmount(path, UnmountFlags::DETACH)?;
-        }
+        unmount_if_disconnected(path)?;
         create(path, spec.is_private, invented)?;
         let path = path.canonicalize()?;
         check_is_free(&path, spec.is_private)?;
@@ -67,6 +64,14 @@ impl MountPoint {
             release(&self.path);
         }
     }
+}
+
+/// Removes a share whose client is away, or whose process was killed.
+pub(super) fn unmount_if_disconnected(path: &Path) -> io::Result<()> {
+    if matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN)) {
+        unmount(path, UnmountFlags::DETACH)?;
+    }
+    Ok(())
 }
 
 /// Gives the guest its own directory back.
@@ -168,14 +173,21 @@ fn find_or_invent(dir: &Path, is_private: bool) -> io::Result<Option<InventedUse
     }
 }
 
-/// True also if another mount covers the share.
-pub(super) fn is_mounted(path: &Path) -> bool {
-    mountinfo::read().unwrap_or_default().iter().any(|mount| mount.point == path && mount.fs_type == FS_TYPE)
+/// True also if another mount covers it.
+pub(super) fn is_mounted(mount: &Mount) -> bool {
+    let is_same =
+        |other: &Mount| (other.device, &other.root, &other.point) == (mount.device, &mount.root, &mount.point);
+    mountinfo::read().unwrap_or_default().iter().any(is_same)
+}
+
+/// The share that programs reach at this path.
+pub(super) fn share_at(path: &Path) -> Option<Mount> {
+    let topmost = mountinfo::read().unwrap_or_default().into_iter().rfind(|mount| mount.point == path);
+    topmost.filter(|mount| mount.fs_type == FS_TYPE)
 }
 
 fn has_share(path: &Path) -> bool {
-    let topmost = mountinfo::read().unwrap_or_default().into_iter().rfind(|mount| mount.point == path);
-    topmost.is_some_and(|mount| mount.fs_type == FS_TYPE)
+    share_at(path).is_some()
 }
 
 fn invent(dir: &Path, is_private: bool) -> io::Result<()> {

@@ -142,6 +142,12 @@ impl Names {
             // mv(1) then copies.
             return reply.error(Errno::EXDEV);
         }
+        // The server does the same for the writes that fail there.
+        let is_incomplete =
+            self.existing(&from).and_then(|id| self.files.inode(id)).is_ok_and(|file| file.has_lost_write);
+        if is_incomplete && self.existing(to).is_ok() {
+            return reply.error(Errno::EIO);
+        }
         match self.files.unlink(to, Request::Rename { from, to: to.clone(), flags }) {
             Ok(()) => reply.ok(),
             Err(errno) => reply.error(errno),

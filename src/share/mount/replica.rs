@@ -24,6 +24,8 @@ pub(super) struct Inode {
     pub(super) entries: Option<BTreeMap<OsString, FileId>>,
     /// `entries` has all names. Otherwise it has those that were looked up or have changed.
     pub(super) is_listed: bool,
+    /// An earlier connection has reported `entries`, and the present one knows nothing of this directory yet.
+    pub(super) is_outdated: bool,
     /// The names that were requested one by one.
     pub(super) lookups: u32,
     pub(super) opens: BTreeMap<Handle, Open>,
@@ -38,6 +40,8 @@ pub(super) struct Inode {
     pub(super) needs_stat: bool,
     /// The number of the last request that wrote to it.
     pub(super) last_write: u64,
+    /// A write has failed for lack of a connection, so the server cannot know that the file is incomplete.
+    pub(super) has_lost_write: bool,
     /// When another user put it in the place of another file.
     replaced_another: Option<Instant>,
     /// When another user last created it or changed it.
@@ -57,6 +61,10 @@ pub(super) struct Open {
     /// Since when it keeps the file of a lookup, if no program has opened it.
     pub(super) pinned: Option<Instant>,
     pub(super) has_locked: bool,
+    /// Those who may hold a lock through it now. None stands for flock(2).
+    pub(super) lock_holders: BTreeSet<Option<LockOwner>>,
+    /// It has ended with an earlier connection, and each use of it fails.
+    pub(super) is_lost: bool,
     /// When one of its descriptors was closed. The kernel reports that only for writers.
     pub(super) last_close: Option<Instant>,
 }
@@ -150,6 +158,23 @@ impl Replica {
         self.invalidations.extend(cached.map(|(id, _)| Invalidation::Attributes(*id)));
     }
 
+    pub(super) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Inode> {
+        self.inodes.values_mut().map(Box::as_mut)
+    }
+
+    /// The kernel has cached data that may not have arrived.
+    pub(super) fn lose_write(&mut self, id: FileId) {
+        let Ok(inode) = self.get_mut(id) else { return };
+        inode.has_lost_write = true;
+        inode.contents = Contents::Unfetched;
+        inode.keeps_pages = false;
+        self.invalidations.insert(Invalidation::Data(id));
+    }
+
+    pub(super) fn drop_unfinished_listing(&mut self) {
+        self.listing.1.clear();
+    }
+
     pub(super) fn new_generation(&mut self) -> u64 {
         self.last_generation += 1;
         self.last_generation
@@ -180,6 +205,7 @@ impl Replica {
         }
         let listed = std::mem::take(&mut self.listing.1);
         let Some(inode) = self.inodes.get_mut(&dir) else { return };
+        inode.is_outdated = false;
         let was_listed = std::mem::replace(&mut inode.is_listed, true);
         let old = inode.entries.get_or_insert_default();
         let gone = Vec::from_iter(old.keys().filter(|name| !listed.contains_key(*name)).cloned());
@@ -362,6 +388,7 @@ impl Inode {
             names: Vec::new(),
             entries: None,
             is_listed: false,
+            is_outdated: false,
             lookups: 0,
             opens: BTreeMap::new(),
             contents: Contents::Unfetched,
@@ -370,6 +397,7 @@ impl Inode {
             has_grown: false,
             needs_stat: false,
             last_write: 0,
+            has_lost_write: false,
             replaced_another: None,
             changed_by_another: None,
         }
@@ -397,9 +425,14 @@ impl Inode {
     /// How a request refers to it, if possible through this open file.
     pub(super) fn target(&self, handle: Option<Handle>) -> Result<Target, Errno> {
         if let Some(handle) = handle
-            && self.opens.get(&handle).is_some_and(|open| open.is_held)
+            && let Some(open) = self.opens.get(&handle)
         {
-            return Ok(Target::Open(handle));
+            if open.is_lost {
+                return Err(Errno::ENOTCONN);
+            }
+            if open.is_held {
+                return Ok(Target::Open(handle));
+            }
         }
         if self.attributes.id == ROOT {
             return Ok(Target::Root);

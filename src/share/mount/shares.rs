@@ -38,8 +38,15 @@ impl Shares {
         self.frontends.read().values().cloned().collect()
     }
 
-    /// None if its share has ended.
+    /// Waits while its share has lost the client. None if the share has ended, or the client stays away.
     pub(super) fn file(&self, id: INodeNo) -> Option<(Arc<Frontend>, FileId)> {
+        let (share, file) = self.file_at_once(id)?;
+        share.files.link.wait_for_return().ok()?;
+        Some((share, file))
+    }
+
+    /// None if its share has ended.
+    pub(super) fn file_at_once(&self, id: INodeNo) -> Option<(Arc<Frontend>, FileId)> {
         let Node::File(share, file) = self.nodes.lock().get(id)? else { return None };
         Some((self.get(share)?, file))
     }

@@ -1,13 +1,31 @@
-//! One direction of a share's connection, with calls that fail at the share's end.
+//! A share's connection, with calls that fail once it is cut.
 //!
 //! The process may serve other shares afterwards, so no thread may stay blocked on a client that has stopped.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+
+use crate::protocol::DATA_BYTES_MAX;
+
+pub(super) struct Connection {
+    pub(super) input: BufReader<Stream>,
+    pub(super) output: BufWriter<Stream>,
+    /// Cuts both directions.
+    pub(super) cut: EndSignal,
+}
+
+impl Connection {
+    pub(super) fn new(input: File, output: File) -> io::Result<Connection> {
+        let cut = EndSignal::new()?;
+        let input = BufReader::with_capacity(DATA_BYTES_MAX as usize, Stream::new(input, cut.clone())?);
+        let output = BufWriter::new(Stream::new(output, cut.clone())?);
+        Ok(Connection { input, output, cut })
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct EndSignal(Arc<OwnedFd>);
@@ -36,7 +54,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(file: File, end: EndSignal) -> io::Result<Stream> {
+    fn new(file: File, end: EndSignal) -> io::Result<Stream> {
         rustix::io::ioctl_fionbio(&file, true)?;
         Ok(Stream { file, end })
     }

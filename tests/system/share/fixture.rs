@@ -1,5 +1,6 @@
 //! A server and a real mount in this process.
 
+use crate::support::wait::wait_for_some;
 use blixard::share::mount::{CommonFileSystem, LocalFiles, Share};
 use blixard::share::protocol::{Notice, Start};
 use blixard::share::server::{CatchUp, Event, Options, Server};
@@ -136,6 +137,15 @@ impl Setup {
         self.try_mount(part, name).unwrap()
     }
 
+    /// Tries again, as the client does, while the guest has not begun to wait for it.
+    pub(super) fn return_to(&self, name: &str) -> Mounted {
+        wait_for_some("the return", || self.try_mount(".", name).ok())
+    }
+
+    pub(super) fn stop_holding(&self) {
+        self.scratch.common.stop_holding();
+    }
+
     pub(super) fn try_mount(&self, part: &str, name: &str) -> Result<Mounted, String> {
         let host = self.host().join(part).canonicalize().unwrap();
         let guest = self.host().with_file_name(name);
@@ -158,8 +168,8 @@ impl Setup {
         let outcome = share.mount((0, 0), local, self.is_common.then_some(&self.scratch.common));
         let outcome = outcome.map_err(|error| error.to_string());
         let threads = Some((std::thread::spawn(|| share.serve(outcome, || ())), server));
-        let (control, _scratch) = (Some(control), self.scratch.clone());
-        let mut mounted = Mounted { host, guest, notices: Vec::new(), stream, control, events, threads, _scratch };
+        let (control, scratch) = (Some(control), self.scratch.clone());
+        let mut mounted = Mounted { host, guest, notices: Vec::new(), stream, control, events, threads, scratch };
         loop {
             match mounted.events.recv().unwrap() {
                 Event::Notice(notice) => mounted.notices.push(notice),
@@ -178,8 +188,8 @@ pub(super) struct Mounted {
     control: Option<PipeWriter>,
     events: mpsc::Receiver<Event>,
     /// The guest's and the server's.
-    threads: Option<(JoinHandle<()>, JoinHandle<io::Result<()>>)>,
-    _scratch: Arc<Scratch>,
+    threads: Option<(JoinHandle<Option<Share>>, JoinHandle<io::Result<()>>)>,
+    scratch: Arc<Scratch>,
 }
 
 impl Mounted {
@@ -209,15 +219,25 @@ impl Mounted {
         self.await_end();
     }
 
-    /// As when the connection is lost.
+    /// As when the connection is lost. A share with `--keep` ends too.
     pub(super) fn cut(&mut self) {
         let _ = self.stream.shutdown(Shutdown::Both);
         self.await_end();
     }
 
+    /// Cuts the connection of a share with `--keep`, which stays mounted. The thread ends when the share stops waiting.
+    pub(super) fn lose(&mut self) -> JoinHandle<()> {
+        let _ = self.stream.shutdown(Shutdown::Both);
+        let (guest, server) = self.threads.take().unwrap();
+        let share = guest.join().unwrap().expect("the share waits for its client");
+        server.join().unwrap().unwrap();
+        let scratch = self.scratch.clone();
+        std::thread::spawn(move || scratch.common.hold(share))
+    }
+
     pub(super) fn await_end(&mut self) {
         let Some((guest, server)) = self.threads.take() else { return };
-        guest.join().unwrap();
+        drop(guest.join().unwrap());
         let _ = self.stream.shutdown(Shutdown::Both);
         server.join().unwrap().unwrap();
     }

@@ -4,6 +4,7 @@ mod events;
 mod fixture;
 mod hostile;
 mod locks;
+mod lost;
 mod mount_points;
 mod mounted;
 mod overlaps;

@@ -75,12 +75,11 @@ $ share; ctl dev suspend; fails wait $!; ctl dev resume; ended dev
 $ share; ctl dev migrate; fails wait $!; ended dev; tail -1 $SCRATCH/share
 blixard: ...the VM has stopped, rebooted or migrated...
 
-# With --keep it returns, and each line of a log arrives or fails meanwhile.
+# With --keep it returns to the same mount, and each line of a log arrives or fails meanwhile.
 $ blixard share "$app" dev:/site --keep >$SCRATCH/share 2>&1 & eventually guest dev 'cat /site/file'
 $ guest dev 'setsid sh -c "n=0; while sleep 0.1; do echo \$((n += 1)) >>/site/log && echo \$n >>/written; done" >/dev/null 2>&1 &'
-$ is_back() { rm -f "$app/back"; eventually guest dev 'touch /site/back'; test -e "$app/back"; }
-$ lab kill alpha; lab start alpha; is_back; ctl dev migrate; is_back; kill $!; wait $!; grep -c ^ready $SCRATCH/share
-3
+$ is_back() { eventually awk "/^ready/ { n++ } END { exit n != $1 }" $SCRATCH/share; guest dev "touch /site/back$1"; test -e "$app/back$1"; }
+$ lab kill alpha; lab start alpha; is_back 2; ctl dev migrate; is_back 3; kill $!; wait $!; ! grep 'new mount' $SCRATCH/share
 $ guest dev 'ls /site; cat /written' >$SCRATCH/written; test -s $SCRATCH/written; ! grep -vxFf "$app/log" $SCRATCH/written
 
 # A temporary VM, also of an image whose own command would exit.

@@ -1,8 +1,9 @@
 # For kept-share.sh and the transcripts before it: a service that loads a number at its start, and saves the next one.
+# It uses a relative path, which works only for as long as its mount does.
 # shellcheck shell=bash disable=SC2034
 
 # shellcheck disable=SC2016 # the guest expands it
-service='n=$(cat /site/todo); trap "sleep 2; echo $((n + 1)) >/site/todo; exit" TERM; echo "n=$n" >/dev/loaded
+service='cd /site; n=$(cat todo); trap "sleep 2; echo $((n + 1)) >todo; exit" TERM; echo "n=$n" >/dev/loaded
     while :; do sleep 1; done'
 site=$SCRATCH/site
 mkdir "$site"

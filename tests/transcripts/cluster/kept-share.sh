@@ -8,6 +8,10 @@ $ blixard start web >/dev/null; loaded; blixard restart web >/dev/null; loaded
 n=11
 n=12
 
+# The daemon restarts. The service keeps its working directory, through which it saves in the next step.
+$ eventually sh -c "tail -n 1 $SCRATCH/share | grep ^ready"; before=$(wc -l <$SCRATCH/share); since() { tail -n +$((before + 1)) $SCRATCH/share; }
+$ is_back() { since | grep ^ready; }; lab stop alpha; lab start alpha; eventually is_back; ! since | grep 'new mount'
+
 # The host shuts down, which also signals the client. After the boot, the service waits for a new one.
 $ echo stopping >$SCRATCH/system-state; kill $share; lab stop alpha; wait $share; rm $SCRATCH/system-state; cat $site/todo
 13

@@ -17,7 +17,7 @@ use blixard_util::host_shutdown::host_is_shutting_down;
 use clap::Args;
 use export::{Export, ShareOptions};
 use mount::Mount;
-use remount::remount;
+use remount::{Cause, remount};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -75,7 +75,7 @@ impl Share {
             Err(failure) if self.keep && failure.is_refused_with(Code::Busy) => {
                 warn(format!("VM {name} is not ready; waiting for its guest"));
                 let mount;
-                (mount, _connection) = remount(&connect, &vm, &export, Version::Two, false).await?;
+                (mount, _connection) = remount(&connect, &vm, &export, Version::Two, Cause::Guest).await?;
                 mount
             }
             started => started?,
@@ -102,13 +102,19 @@ impl Share {
                 return Err(failure);
             }
             let version = mount.version;
-            let was_cut_off = !matches!(failure, Failure::GuestAccess(_));
+            let cause = if matches!(failure, Failure::GuestAccess(_)) { Cause::Guest } else { Cause::Connection };
             drop(mount);
-            warn(format!("{failure}; mounting the directory again; restart the guest's programs that had it open"));
+            warn(format!("{failure}; mounting the directory again"));
             (mount, _connection) = tokio::select! {
                 () = signals.recv() => return Err(self.not_unmounted(view.container)),
-                remounted = remount(&connect, &vm, &export, version, was_cut_off) => remounted?,
+                remounted = remount(&connect, &vm, &export, version, cause) => remounted?,
             };
+            if !mount.is_resumed() {
+                warn(format!(
+                    "{path} is a new mount; unless the guest has just booted, restart its programs that had files or \
+                     their working directory there"
+                ));
+            }
         }
     }
 
@@ -132,7 +138,7 @@ impl Share {
         let (name, path) = &self.destination;
         let agent = if is_container { "blixard-guest" } else { "/run/blixard-guest/blixard-guest" };
         Failure::GuestAccess(format!(
-            "the guest has not heard of the share's end, so {path} stays read-only, and services wait for it after a \
+            "the guest has not heard of the share's end, so {path} stays unusable, and services wait for it after a \
              boot; to give it up, run 'blixard exec -u root {name} -- {agent} forget-share {path}'"
         ))
     }

@@ -144,8 +144,13 @@ impl Mount {
         if self.neighbours.has_second_path() {
             warnings.push(SECOND_PATH.to_owned());
         }
-        warnings.extend(self.notices.iter().map(|notice| describe(notice, &self.path)));
+        warnings.extend(self.notices.iter().filter_map(|notice| describe(notice, &self.path)));
         warnings
+    }
+
+    /// True if the guest has kept the mount of an earlier connection.
+    pub(super) fn is_resumed(&self) -> bool {
+        self.notices.contains(&Notice::Resumed)
     }
 
     /// Waits until each side has all changes that the other has made so far. See [`CatchUp::searches`].
@@ -235,9 +240,15 @@ async fn serve(
     }
 }
 
-fn describe(notice: &Notice, mount_point: &OsStr) -> String {
+fn describe(notice: &Notice, mount_point: &OsStr) -> Option<String> {
     let mount_point = mount_point.display();
-    match notice {
+    let warning = match notice {
+        Notice::Resumed => return None,
+        Notice::Harmed(path) => format!(
+            "{mount_point}/{} has lost a lock or a write with the last connection, or was deleted while it was open; \
+             restart the guest's program that uses it",
+            printable(&path.to_string_lossy())
+        ),
         Notice::Reserved(path) => format!(
             "{} takes no writes until its share with --keep returns; if that has ended for good, share any directory \
              at that path and interrupt it",
@@ -266,7 +277,8 @@ fn describe(notice: &Notice, mount_point: &OsStr) -> String {
              share runs with --keep, restart the VM; if the service saves there as it stops, use 'blixard kill' and \
              'blixard start', or it may overwrite your files"
         ),
-    }
+    };
+    Some(warning)
 }
 
 fn printable(text_from_guest: &str) -> String {

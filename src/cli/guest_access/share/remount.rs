@@ -18,27 +18,33 @@ use tokio::time::{sleep, timeout};
 const REMOUNT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Why the guest lacks its share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// It has ended the last one itself, as it does at a shutdown, or is not ready yet.
+    Guest,
+    /// The last one was cut off, so the guest needs another also while it stops.
+    Connection,
+}
+
 /// Also returns the mount's connection. Fails only if a later attempt could not succeed either.
-/// `was_cut_off` says that the guest has not ended the last share itself, so it needs one also while it stops.
 pub(super) async fn remount(
     connect: impl AsyncFn() -> Result<Cluster, Failure>,
     vm: &str,
     export: &Export,
     last_version: Version,
-    was_cut_off: bool,
+    cause: Cause,
 ) -> Result<(Mount, Cluster), Failure> {
     let mut backoff = REMOUNT_BACKOFF;
     let mut last_reason = String::new();
     loop {
         sleep(backoff.next_delay()).await;
         let failure = match connect().await {
-            Ok(client) => {
-                match explained(&client, mount_when_ready(&client, vm, export, last_version, was_cut_off)).await {
-                    Ok(Some(mount)) => return Ok((mount, client)),
-                    Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
-                    Err(failure) => failure,
-                }
-            }
+            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export, last_version, cause)).await {
+                Ok(Some(mount)) => return Ok((mount, client)),
+                Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
+                Err(failure) => failure,
+            },
             Err(failure) => failure,
         };
         if matches!(&failure, Failure::At { error, .. } if code_of(error) == Some(Code::Denied)) {
@@ -58,12 +64,13 @@ async fn mount_when_ready(
     vm: &str,
     export: &Export,
     last_version: Version,
-    was_cut_off: bool,
+    cause: Cause,
 ) -> Result<Option<Mount>, Failure> {
     if client.vm(vm).find().await?.is_none() {
         return Ok(None);
     }
-    let needs_share = |state: &VmState| *state == VmState::Running || (was_cut_off && *state == VmState::Stopping);
+    let needs_share =
+        |state: &VmState| *state == VmState::Running || (cause == Cause::Connection && *state == VmState::Stopping);
     client.vm(vm).until(|status| needs_share(&status.state) && status.guest_ready).await?;
     // A newer agent reports this itself.
     let must_look = last_version == Version::One && !export.mount.is_read_only;

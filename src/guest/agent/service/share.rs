@@ -23,13 +23,13 @@ pub(super) fn run(mut input: File, output: File, namespace: Option<&str>) -> io:
     let Some(key) = CommonFileSystem::key(&start) else {
         let prepare = |share: &Share, _: &File| {
             enter()?;
-            share.end_after(wait_for_end_signal)
+            share.cut_after(wait_for_end_signal)
         };
-        return serve(Share::new(start, input, output)?, None, has_own_namespace, prepare);
+        return serve(Share::new(start, input, output)?, None, has_own_namespace, prepare).map(drop);
     };
     match share_daemon::offer(key, &start, [&input, &output], has_own_namespace) {
         Ok(daemon) => daemon.continue_after(enter()),
-        Err(error) => serve(Share::new(start, input, output)?, None, false, |_, _| Err(error)),
+        Err(error) => serve(Share::new(start, input, output)?, None, false, |_, _| Err(error)).map(drop),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The first share starts it, and it exits after the last. The process of each share's session passes its streams to
 //! the daemon, enters the share's mount namespace, and then only waits.
-//! Either side ends the share by closing their socket.
+//! Either side ends the connection by closing their socket. A share with `--keep` then waits here for its client.
 
 use super::kept_shares::{self, DIRECTORY};
 use super::share_mount::{self, end_signals, wait_for_end_signal};
@@ -115,6 +115,14 @@ pub(super) fn run(key: &str) -> io::Result<()> {
     let _fewer_shares = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
     let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let common = Arc::new(CommonFileSystem::new(Path::new(DIRECTORY).join(key), kept_shares::records())?);
+    // Other shares end with their sessions, but a lost one has none, and would delay the guest's shutdown.
+    let until_exit = Arc::downgrade(&common);
+    THREAD.thread(move || {
+        wait_for_end_signal();
+        if let Some(common) = until_exit.upgrade() {
+            common.stop_holding();
+        }
+    })?;
     // The thread of each share has the writer, so the pipe closes with the last of them.
     let (all_ended, writer) = io::pipe()?;
     let mut writer = Arc::new(writer);
@@ -159,9 +167,13 @@ fn serve(socket: UnixStream, common: &CommonFileSystem) -> io::Result<()> {
         entered.map_err(io::Error::other)?;
         MountNamespace::open(namespace.as_ref())?.enter(proc)?;
         let socket = socket.clone();
-        share.end_after(move || wait_for_close(&socket))
+        share.cut_after(move || wait_for_close(&socket))
     });
-    socket.shutdown(Shutdown::Both).and(served)
+    let _closed_already = socket.shutdown(Shutdown::Both);
+    if let Some(lost) = served? {
+        common.hold(lost);
+    }
+    Ok(())
 }
 
 fn wait_for_close(mut socket: &UnixStream) {

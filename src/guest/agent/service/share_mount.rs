@@ -15,13 +15,13 @@ use std::sync::Arc;
 /// It has the directories of `--local` under their whole paths, so they outlast a command.
 const LOCAL_DIR: &str = "/var/cache/blixard";
 
-/// Returns at the share's end. `prepare` gets /proc, and must move this thread into the share's mount namespace.
+/// Returns as [`Share::serve`] does. `prepare` gets /proc, and must move this thread into the share's mount namespace.
 pub(super) fn serve(
     mut share: Share,
     common: Option<&CommonFileSystem>,
     has_own_namespace: bool,
     prepare: impl FnOnce(&Share, &File) -> io::Result<()>,
-) -> io::Result<()> {
+) -> io::Result<Option<Share>> {
     // A container's namespace has another /proc.
     let proc = Arc::new(File::open("/proc")?);
     // The mount adds the record which says that a share has been there.
@@ -30,13 +30,13 @@ pub(super) fn serve(
         && fs::canonicalize(&spec.path).is_ok_and(|point| systemd_order::has_service_missed(&point));
     let mounted = mount(&mut share, common, proc.clone(), prepare).map_err(|error| error.to_string());
     let marker = if mounted.is_ok() { announce(&share, has_unit_missed) } else { None };
-    share.serve(mounted, || {
+    let lost = share.serve(mounted, || {
         drop(marker);
         if has_own_namespace {
             leftovers::terminate(&proc);
         }
     });
-    Ok(())
+    Ok(lost)
 }
 
 /// Releases the services that wait for the share, and reports one that has started without it.
