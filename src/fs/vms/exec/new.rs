@@ -95,7 +95,7 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
     let state = open.server.state();
     // A guest that stops waits briefly for a share that it has lost.
     let is_stopping = state.vms.get(vm).is_some_and(|vm| vm.power.actual == ActualState::Stopping);
-    if !(is_stopping && line.starts_with(b"share=")) {
+    if !(is_stopping && request.is_share()) {
         check_ready(&state, vm)?;
     }
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
