@@ -1,0 +1,48 @@
+# The tasks of docs/backups/recovery.md. The VM is on gamma, the plan is on beta, and alpha has room.
+$ systemctl() { :; }; export -f systemctl; printf sesame | blixard secret set word
+$ blixard node cordon alpha beta; new_vm db 1; new_volume pgdata 1; ctl db 'attach volume=pgdata'
+$ blixard node undrain alpha; blixard plan create nightly dir=$SCRATCH/backups node=beta
+$ follow backups/recovery.md#prepare; value backups/nightly state
+ok
+$ follow backups/recovery.md#export-the-cluster-key; follow backups/recovery.md#back-up-the-cluster
+$ env -C $SCRATCH/home blixard cluster restore backups/clusters/by-hand --check --key lab.key
+a complete backup of cluster 'lab' ...
+$ ls $SCRATCH/home/backups/manifests
+db@2...Z
+
+# The backup has the byte 1, the lost disk has 2, and the recovered one gets 3.
+$ set_byte volumes/pgdata 2; lab kill gamma; eventually has nodes/gamma state lost
+$ follow backups/recovery.md#recover-the-vms-of-a-lost-node; value vms/db node; bytes_of volumes/pgdata
+alpha
+1
+$ set_byte volumes/pgdata 3; lab start gamma
+$ for name in db-root-kept pgdata-kept; do eventually has volumes/$name state ready; done
+$ follow backups/recovery.md#undo-a-recovery 1; blixard kill db >/dev/null; value vms/db node; bytes_of volumes/pgdata
+gamma
+2
+$ for name in db-root-kept2 pgdata-kept2; do eventually has volumes/$name state ready; done
+$ follow backups/recovery.md#undo-a-recovery 2; cat vms/db/wait; value vms/db node; bytes_of volumes/pgdata
+stopped
+alpha
+3
+$ lab kill gamma; eventually has nodes/gamma state lost
+$ follow backups/recovery.md#forget-a-node-that-will-never-return
+$ eventually test ! -e nodes/gamma/status; value volumes/pgdata-kept state
+missing
+$ blixard volume set db-root-kept pgdata-kept protect=no; blixard volume delete db-root-kept pgdata-kept
+$ follow backups/recovery.md#recover-vms-automatically
+$ grep -oE '(ha|max-loss|restore-after)=[^ ]*' vms/db/spec | xargs
+ha=restore max-loss=5m restore-after=10m
+
+# Beta is gone too. Alpha's guest outlives its daemon, and the page's pgrep finds it.
+$ blixard set db ha=stay; ctl db start; qemu=$(value vms/db pid); data=$SCRATCH/alpha/data
+$ lab kill beta; lab stop alpha
+$ here="s|/var/lib/blixard|$data|g; s/NAME/alpha/; s/HOST/10.98.0.1/; s/# lists .*/\&\& kill $qemu/"
+$ follow backups/recovery.md#a-lost-majority; grep -c "^$qemu " $SCRATCH/output
+1
+$ mv $data.old/{blobs,vms,volumes} $data; lab start alpha; value . voters; blixard start db
+1
+db running
+$ blixard kill db >/dev/null; bytes_of volumes/pgdata
+3
+$ blixard plan delete nightly; clean_up
