@@ -186,8 +186,11 @@ pub enum Notice {
     Unrecorded(String),
     /// The guest has kept the mount of a lost connection, and its programs go on using it. It needs the same.
     Resumed,
-    /// This file of the share has lost a lock or a write, or is open and was deleted. It follows [`Notice::Resumed`].
+    /// This file of the share has lost a write, or a program's descriptor for it has ended. The path is empty for a
+    /// deleted file. It follows [`Notice::Resumed`].
     Harmed(OsString),
+    /// The mount of a lost share has given way to this one. It needs the same.
+    NewMount,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -376,6 +379,11 @@ impl Start {
             (Message::Start(spec, root), version) => Ok(Start { spec, root, version }),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
+    }
+
+    /// True if both mount the same directory in the same way.
+    pub(crate) fn is_same_share(&self, other: &Start) -> bool {
+        self.spec == other.spec && (self.root.device, self.root.inode) == (other.root.device, other.root.inode)
     }
 
     /// Sends it as a server of the current version would.

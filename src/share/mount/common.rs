@@ -25,7 +25,7 @@ use super::namespace::MountNamespace;
 use super::nodes::ShareNumber;
 use super::origin::Origin;
 use super::{Share, mount_point, own_mount};
-use crate::protocol::{MountSpec, Request, Start, hashed_id};
+use crate::protocol::{Request, Start, hashed_id};
 
 pub struct CommonFileSystem {
     /// Where its root is mounted while a share is added, and the namespace of that path. On an old kernel it stays.
@@ -91,14 +91,14 @@ impl CommonFileSystem {
     }
 
     /// The share that this client has lost. Fails if that still has its old connection, so that the client tries again.
-    pub(super) fn take_lost(&self, spec: &MountSpec) -> io::Result<Option<Share>> {
-        if let Some(share) = self.lost.take(spec) {
+    pub(super) fn take_lost(&self, start: &Start) -> io::Result<Option<Share>> {
+        if let Some(share) = self.lost.take(start) {
             return Ok(Some(share));
         }
         let Some(file_system) = self.state.lock().file_system.clone() else { return Ok(None) };
         for share in file_system.shares.all() {
             if let Some(path) = &share.kept_at
-                && share.spec == *spec
+                && share.start.is_same_share(start)
             {
                 // Only a pending request reveals that a connection has gone silent.
                 let _lost_already = share.files.link.send(&[Request::Space], Recipient::Nobody);

@@ -324,15 +324,21 @@ impl Files {
         let has_connection = self.link.wait_for_return().is_ok();
         let mut inode = self.inode(id)?;
         let open = inode.opens.get_mut(&handle).ok_or(Errno::EBADF)?;
-        if !has_connection || open.is_lost {
+        if open.is_lost {
+            // The user has heard of this file already.
             inode.has_lost_write = true;
+            inode.keeps_pages = false;
+            return Err(Errno::ENOTCONN);
+        }
+        if !has_connection {
+            inode.lose_write();
             return Err(Errno::ENOTCONN);
         }
         let has_written = std::mem::replace(&mut open.has_written, true);
         let has_failed = open.error.is_some();
         drop(inode);
         if !has_failed && let Err(errno) = self.link.send(&[request], Recipient::Writers(id)) {
-            self.inode(id)?.has_lost_write = true;
+            self.inode(id)?.lose_write();
             return Err(errno);
         }
         // Checked after the send, so that the share's end either waits for this write or fails it.

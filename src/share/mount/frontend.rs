@@ -10,7 +10,7 @@ use super::locks::Locks;
 use super::names::Names;
 use super::own_mount::OwnMount;
 use super::replies::Replies;
-use crate::protocol::{FileId, MountSpec};
+use crate::protocol::{FileId, Start};
 
 pub(super) struct Frontend {
     pub(super) files: Arc<Files>,
@@ -22,7 +22,7 @@ pub(super) struct Frontend {
     pub(super) origin_depth: usize,
     /// Its mount point, if its client will mount it again after an unmount.
     pub(super) kept_at: Option<PathBuf>,
-    pub(super) spec: MountSpec,
+    pub(super) start: Start,
 }
 
 impl Frontend {

@@ -276,7 +276,8 @@ impl Filesystem for Router {
     }
 
     fn flush(&self, _: &Caller, id: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        let Some((share, id)) = self.shares.file(id) else { return reply.error(ENDED) };
+        // Each child of a program closes its files, and need not wait for a lost client.
+        let Some((share, id)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
         if handle == OWN_HANDLE {
             return reply.ok();
         }

@@ -368,7 +368,7 @@ impl State {
         self.replica.drop_unfinished_listing();
         while let Some(&recipient) = self.pending.front() {
             if let Recipient::Writers(id) = recipient {
-                self.replica.lose_write(id);
+                self.replica.lose_acknowledged_write(id);
             }
             self.deliver(Err(Errno::ENOTCONN));
         }

@@ -178,6 +178,7 @@ impl Worker {
 
     fn ask_server(&self, request: &LockRequest) -> Result<(), Errno> {
         let &LockRequest { file, handle, kind, mode, .. } = request;
+        self.files.link.wait_for_return()?;
         self.files.ensure_open_on_server(file, handle)?;
         let mut inode = self.files.inode(file)?;
         let dir = inode.names.last().map_or(ROOT, |place| place.dir);

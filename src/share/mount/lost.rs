@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 
 use super::Share;
-use crate::protocol::MountSpec;
+use crate::protocol::Start;
 
 #[derive(Default)]
 pub(super) struct LostShares(Mutex<State>);
@@ -36,9 +36,9 @@ impl LostShares {
     }
 
     /// The share that this client had mounted in the same way.
-    pub(super) fn take(&self, spec: &MountSpec) -> Option<Share> {
+    pub(super) fn take(&self, start: &Start) -> Option<Share> {
         let shares = &mut self.0.lock().shares;
-        let index = shares.iter().position(|share| share.start.spec == *spec && share.link.is_lost())?;
+        let index = shares.iter().position(|share| share.start.is_same_share(start) && share.link.is_lost())?;
         Some(shares.swap_remove(index))
     }
 

@@ -128,7 +128,7 @@ impl Share {
     pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles, common: Option<&CommonFileSystem>) -> io::Result<()> {
         let spec = self.start.spec.clone();
         if let Some(common) = common
-            && let Some(lost) = common.take_lost(&spec)?
+            && let Some(lost) = common.take_lost(&self.start)?
         {
             return self.resume(lost);
         }
@@ -175,6 +175,10 @@ impl Share {
         drop(mounting);
         for notice in self.notices(&path) {
             self.notify(notice);
+        }
+        let replaces_mount = !spec.is_private && self.mount_point.as_ref().is_some_and(|point| point.had_lost_share);
+        if replaces_mount && spec.extras.knows_service_notice {
+            self.notify(Notice::NewMount);
         }
 
         // No lookup announces a watcher of the root.
@@ -312,7 +316,7 @@ impl Share {
         };
         let origin_depth = Origin::of_share(&self.start.spec).map_or(0, |origin| origin.names().count());
         let kept_at = self.start.spec.extras.is_kept.then(|| path.to_owned());
-        Ok(Frontend { files, names, locks, replies, own_mount, origin_depth, kept_at, spec: self.start.spec.clone() })
+        Ok(Frontend { files, names, locks, replies, own_mount, origin_depth, kept_at, start: self.start.clone() })
     }
 
     /// Reports the other mounts to the file system, and ends the share at its unmount. This process's own mount keeps

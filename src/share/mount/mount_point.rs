@@ -29,6 +29,8 @@ pub(super) struct MountPoint {
     is_private: bool,
     /// A lost share had left its guard, its seal or its record, which a mount that fails must keep.
     pub(super) was_abandoned: bool,
+    /// A lost share was still mounted, and programs may be left in it.
+    pub(super) had_lost_share: bool,
     /// Why the mount point of a share with `--keep` has no seal.
     pub(super) seal_error: Option<io::Error>,
 }
@@ -36,7 +38,7 @@ pub(super) struct MountPoint {
 impl MountPoint {
     pub(super) fn prepare(spec: &MountSpec, invented: &mut Vec<InventedUse>) -> io::Result<MountPoint> {
         let path = Path::new(&spec.path);
-        unmount_if_disconnected(path)?;
+        let had_lost_share = unmount_if_disconnected(path)?;
         create(path, spec.is_private, invented)?;
         let path = path.canonicalize()?;
         check_is_free(&path, spec.is_private)?;
@@ -51,7 +53,7 @@ impl MountPoint {
             // A read-only file system needs no seal.
             seal_error = sealed.err().filter(|error| error.kind() != io::ErrorKind::ReadOnlyFilesystem);
         }
-        Ok(MountPoint { path, is_private: spec.is_private, was_abandoned, seal_error })
+        Ok(MountPoint { path, is_private: spec.is_private, was_abandoned, had_lost_share, seal_error })
     }
 
     /// After a lost connection the guard stays, because the programs that write there expect the share to return.
@@ -66,12 +68,13 @@ impl MountPoint {
     }
 }
 
-/// Removes a share whose client is away, or whose process was killed.
-pub(super) fn unmount_if_disconnected(path: &Path) -> io::Result<()> {
-    if matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN)) {
+/// Removes a share whose client is away, or whose process was killed. False if there is none.
+pub(super) fn unmount_if_disconnected(path: &Path) -> io::Result<bool> {
+    let is_disconnected = matches!(rustix::fs::statfs(path), Err(Errno::NOTCONN));
+    if is_disconnected {
         unmount(path, UnmountFlags::DETACH)?;
     }
-    Ok(())
+    Ok(is_disconnected)
 }
 
 /// Gives the guest its own directory back.

@@ -42,6 +42,8 @@ pub(super) struct Inode {
     pub(super) last_write: u64,
     /// A write has failed for lack of a connection, so the server cannot know that the file is incomplete.
     pub(super) has_lost_write: bool,
+    /// It has lost a write or an open, and the user has not heard of that yet.
+    pub(super) has_unreported_loss: bool,
     /// When another user put it in the place of another file.
     replaced_another: Option<Instant>,
     /// When another user last created it or changed it.
@@ -162,12 +164,10 @@ impl Replica {
         self.inodes.values_mut().map(Box::as_mut)
     }
 
-    /// The kernel has cached data that may not have arrived.
-    pub(super) fn lose_write(&mut self, id: FileId) {
+    /// The program was told that its write has succeeded, so the kernel has cached the data.
+    pub(super) fn lose_acknowledged_write(&mut self, id: FileId) {
         let Ok(inode) = self.get_mut(id) else { return };
-        inode.has_lost_write = true;
-        inode.contents = Contents::Unfetched;
-        inode.keeps_pages = false;
+        inode.lose_write();
         self.invalidations.insert(Invalidation::Data(id));
     }
 
@@ -398,9 +398,24 @@ impl Inode {
             needs_stat: false,
             last_write: 0,
             has_lost_write: false,
+            has_unreported_loss: false,
             replaced_another: None,
             changed_by_another: None,
         }
+    }
+
+    pub(super) fn lose_write(&mut self) {
+        self.has_lost_write = true;
+        self.has_unreported_loss = true;
+        self.contents = Contents::Unfetched;
+        self.keeps_pages = false;
+    }
+
+    pub(super) fn lose_open(&mut self, handle: Handle) {
+        let Some(open) = self.opens.get_mut(&handle) else { return };
+        open.is_held = false;
+        open.is_lost = true;
+        self.has_unreported_loss = true;
     }
 
     pub(super) fn pin(&self) -> Option<Handle> {

@@ -6,90 +6,111 @@ use std::path::PathBuf;
 use fuser::Errno;
 
 use super::files::Files;
-use super::replica::Inode;
-use crate::protocol::{FileId, Handle, Place, ROOT, Request};
+use super::link::Recipient;
+use super::replica::{Inode, Replica};
+use crate::protocol::{FileId, Handle, ROOT, Request, Time};
 
-/// A file that the last server had open, or that lacks data.
+/// A file that the last server had open, or that has lost something, as it was before this connection.
 struct UsedFile {
     id: FileId,
-    /// Its name at the loss.
-    name: Option<Place>,
+    /// Empty if it had no name.
+    path: PathBuf,
+    size_and_time: (u64, Time),
+    /// The user must hear of it, even if it is gone by now.
+    has_unreported_loss: bool,
     /// Each with whether it writes.
     opens: Vec<(Handle, bool)>,
-    is_harmed: bool,
 }
 
 /// Returns the files that programs cannot go on using as they were. Requests wait until this has ended.
 pub(super) fn resume(files: &Files) -> Result<Vec<PathBuf>, Errno> {
-    let mut used = Vec::new();
-    for inode in files.link.state().replica.inodes_mut() {
-        inode.is_outdated = inode.entries.is_some();
-        used.extend(take_opens(inode));
-    }
+    let used = forget_last_server(&mut files.link.state().replica);
     list_again(files)?;
-    let mut harmed = Vec::new();
-    for file in used {
-        let are_all_open = open_again(files, &file)?;
-        if (file.is_harmed || !are_all_open)
-            && let Some(name) = &file.name
-        {
-            harmed.extend(files.link.state().replica.path(name));
-        }
+    for file in &used {
+        open_again(files, file)?;
     }
     files.link.end_outage();
     files.link.wait_for_invalidations()?;
+    let mut harmed = Vec::new();
+    for file in used {
+        let has_new_loss = files.inode(file.id).is_ok_and(|mut inode| std::mem::take(&mut inode.has_unreported_loss));
+        if file.has_unreported_loss || has_new_loss {
+            harmed.push(file.path);
+        }
+    }
     Ok(harmed)
 }
 
-fn take_opens(inode: &mut Inode) -> Option<UsedFile> {
-    let mut opens = Vec::new();
-    let mut is_harmed = inode.has_lost_write;
-    for (handle, open) in &mut inode.opens {
-        if !open.is_held {
-            continue;
-        }
-        if open.pinned.take().is_some() {
-            open.is_held = false;
-        } else if !open.lock_holders.is_empty() {
-            // Another program may have had the lock meanwhile, so this one must not go on as its holder.
-            open.is_held = false;
-            open.is_lost = true;
-            is_harmed = true;
-        } else {
-            opens.push((*handle, open.writes));
+fn forget_last_server(replica: &mut Replica) -> Vec<UsedFile> {
+    let mut used = Vec::new();
+    for inode in replica.inodes_mut() {
+        inode.is_outdated = inode.entries.is_some();
+        let opens = sort_out_opens(inode);
+        if inode.has_unreported_loss || !opens.is_empty() {
+            used.push(UsedFile {
+                id: inode.attributes.id,
+                path: PathBuf::new(),
+                size_and_time: size_and_time(inode),
+                has_unreported_loss: inode.has_unreported_loss,
+                opens,
+            });
         }
     }
-    let name = inode.names.last().cloned();
-    (is_harmed || !opens.is_empty()).then_some(UsedFile { id: inode.attributes.id, name, opens, is_harmed })
+    for file in &mut used {
+        let name = replica.get(file.id).ok().and_then(|inode| inode.names.last());
+        file.path = name.and_then(|name| replica.path(name)).unwrap_or_default();
+    }
+    used
 }
 
-/// Parents come first, because the server finds a directory through them. Each listing also has some below it.
+/// Returns those that the new server is to have.
+fn sort_out_opens(inode: &mut Inode) -> Vec<(Handle, bool)> {
+    let mut kept = Vec::new();
+    let mut locked = Vec::new();
+    for (handle, open) in inode.opens.iter_mut().filter(|(_, open)| open.is_held) {
+        if open.pinned.take().is_some() {
+            open.is_held = false;
+        } else if open.lock_holders.is_empty() {
+            kept.push((*handle, open.writes));
+        } else {
+            locked.push(*handle);
+        }
+    }
+    // Another program may have had the lock meanwhile, so this one must not go on as its holder.
+    locked.into_iter().for_each(|handle| inode.lose_open(handle));
+    kept
+}
+
+/// Takes one round trip for each level, because the server finds a directory through its parent.
 fn list_again(files: &Files) -> Result<(), Errno> {
     let mut seen = HashSet::from([ROOT]);
-    let mut directories = vec![ROOT];
-    while let Some(dir) = directories.pop() {
-        if files.inode(dir).is_ok_and(|inode| inode.is_outdated) {
-            match files.target(dir, None).and_then(|target| files.link.call(Request::List(target))) {
-                Ok(_) => {}
-                Err(Errno::ENOTCONN) => return Err(Errno::ENOTCONN),
-                // It has just gone, or has become unreadable. Its next use asks again.
-                Err(_) => forget_listing(files, dir),
-            }
+    let mut level = vec![ROOT];
+    let is_outdated = |dir: &FileId| files.inode(*dir).is_ok_and(|inode| inode.is_outdated);
+    while !level.is_empty() {
+        // The listing of a parent may have had this directory too.
+        let outdated = Vec::from_iter(level.iter().copied().filter(is_outdated));
+        let requests = Vec::from_iter(outdated.iter().flat_map(|dir| files.target(*dir, None)).map(Request::List));
+        let first = files.link.send(&requests, Recipient::Nobody)?;
+        drop(files.link.wait_for(first + requests.len() as u64 - 1)?);
+        if files.link.is_lost() {
+            return Err(Errno::ENOTCONN);
         }
-        let replica = &files.link.state().replica;
-        let Ok(Inode { entries: Some(entries), .. }) = replica.get(dir) else { continue };
-        for &child in entries.values() {
-            let has_entries = replica.get(child).is_ok_and(|inode| inode.entries.is_some());
-            if has_entries && seen.insert(child) {
-                directories.push(child);
-            }
-        }
+        let failed = Vec::from_iter(outdated.into_iter().filter(is_outdated));
+        let replica = &mut files.link.state().replica;
+        failed.into_iter().for_each(|dir| forget_listing(replica, dir));
+        level = Vec::from_iter(level.iter().flat_map(|dir| entered_directories(replica, *dir)));
+        level.retain(|dir| seen.insert(*dir));
     }
     Ok(())
 }
 
-fn forget_listing(files: &Files, dir: FileId) {
-    let replica = &mut files.link.state().replica;
+fn entered_directories(replica: &Replica, parent: FileId) -> Vec<FileId> {
+    let Ok(Inode { entries: Some(entries), .. }) = replica.get(parent) else { return Vec::new() };
+    entries.values().copied().filter(|id| replica.get(*id).is_ok_and(|inode| inode.entries.is_some())).collect()
+}
+
+/// For a directory that has just gone, or has become unreadable. Its next use asks again.
+fn forget_listing(replica: &mut Replica, dir: FileId) {
     replica.add_listing(dir, Vec::new(), true);
     if let Ok(inode) = replica.get_mut(dir) {
         inode.entries = None;
@@ -97,21 +118,27 @@ fn forget_listing(files: &Files, dir: FileId) {
     }
 }
 
-/// False if one of its opens is lost, because the file has been deleted or replaced.
-fn open_again(files: &Files, file: &UsedFile) -> Result<bool, Errno> {
-    let mut are_all_open = true;
+fn open_again(files: &Files, file: &UsedFile) -> Result<(), Errno> {
+    // A guest that has returned to saved memory would overwrite newer data from its old offset.
+    let is_changed_by_another =
+        files.inode(file.id).is_ok_and(|inode| !inode.has_lost_write && size_and_time(&inode) != file.size_and_time);
     for &(handle, writes) in &file.opens {
-        match files.open_on_server(file.id, handle, writes) {
-            Ok(()) => {}
-            Err(Errno::ENOTCONN) => return Err(Errno::ENOTCONN),
-            Err(_) => {
-                let Ok(mut inode) = files.inode(file.id) else { continue };
-                let Some(open) = inode.opens.get_mut(&handle) else { continue };
-                open.is_held = false;
-                open.is_lost = true;
-                are_all_open = false;
+        let is_lost = if writes && is_changed_by_another {
+            true
+        } else {
+            match files.open_on_server(file.id, handle, writes) {
+                Err(Errno::ENOTCONN) => return Err(Errno::ENOTCONN),
+                // It has been deleted or replaced.
+                outcome => outcome.is_err(),
             }
+        };
+        if is_lost && let Ok(mut inode) = files.inode(file.id) {
+            inode.lose_open(handle);
         }
     }
-    Ok(are_all_open)
+    Ok(())
+}
+
+fn size_and_time(inode: &Inode) -> (u64, Time) {
+    (inode.attributes.size, inode.attributes.modified)
 }

@@ -67,11 +67,13 @@ fn the_guest_sees_what_has_changed_meanwhile_and_later() {
 }
 
 #[test]
-fn a_file_that_was_locked_or_is_replaced_fails_and_is_reported() {
+fn a_file_that_was_locked_or_has_changed_fails_and_is_reported() {
     let setup = kept();
     let mut share = setup.mount("guest");
-    let [flocked, locked, replaced, unlocked] =
-        ["flocked", "locked", "replaced", "unlocked"].map(|name| append_to(&share.guest.join(name)));
+    shell(&share.guest, "mkdir logs");
+    let [flocked, locked, replaced, grown, deleted, unlocked] =
+        ["flocked", "locked", "replaced", "grown", "logs/deleted", "unlocked"]
+            .map(|name| append_to(&share.guest.join(name)));
     flocked.lock().unwrap();
     fcntl_lock(&locked, FlockOperation::LockExclusive).unwrap();
     unlocked.lock().unwrap();
@@ -80,18 +82,25 @@ fn a_file_that_was_locked_or_is_replaced_fails_and_is_reported() {
         fcntl_lock(&unlocked, operation).unwrap();
     }
     let waiting = share.lose();
-    shell(&share.host, "touch new; mv new replaced");
-    let share = setup.return_to("guest");
+    shell(&share.host, "touch new; mv new replaced; echo newer >grown; rm -r logs");
+    let mut share = setup.return_to("guest");
     waiting.join().unwrap();
 
-    assert_eq!(share.notices.len(), 4, "{:?}", share.notices);
-    for (name, mut file) in [("flocked", flocked), ("locked", locked), ("replaced", replaced)] {
+    assert_eq!(share.notices.len(), 6, "{:?}", share.notices);
+    let names = ["flocked", "locked", "replaced", "grown", "logs/deleted"];
+    for (name, mut file) in names.into_iter().zip([&flocked, &locked, &replaced, &grown, &deleted]) {
         assert!(share.notices.contains(&Notice::Harmed(name.into())), "{name}");
         assert_eq!(file.write(b"x").unwrap_err().kind(), ErrorKind::NotConnected);
     }
     unlocked.lock().unwrap();
     unlocked.write_all_at(b"x", 0).unwrap();
+    unlocked.unlock().unwrap();
     assert_eq!(shell(&share.host, "cat flocked locked replaced unlocked"), "x");
+
+    let waiting = share.lose();
+    let share = setup.return_to("guest");
+    waiting.join().unwrap();
+    assert_eq!(share.notices, [Notice::Resumed], "each loss is reported once");
 
     // A file that lacks a write replaces no other, until it is written anew.
     assert_eq!(
@@ -124,7 +133,17 @@ fn another_share_takes_the_place_of_a_lost_one() {
     let waiting = share.lose();
     let other = setup.mount_part("part", "guest");
     waiting.join().unwrap();
-    assert_eq!((other.notices.len(), shell(&other.guest, "ls")), (0, "inside".to_owned()));
+    assert_eq!(other.notices, [Notice::NewMount]);
+    assert_eq!(shell(&other.guest, "ls"), "inside");
+}
+
+#[test]
+fn a_directory_that_was_replaced_gets_a_new_mount() {
+    let setup = kept();
+    let waiting = setup.mount("guest").lose();
+    shell(&setup.host(), "cd ..; mv host old; mkdir host");
+    assert_eq!(setup.return_to("guest").notices, [Notice::NewMount]);
+    waiting.join().unwrap();
 }
 
 #[test]

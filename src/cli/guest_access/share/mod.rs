@@ -109,12 +109,7 @@ impl Share {
                 () = signals.recv() => return Err(self.not_unmounted(view.container)),
                 remounted = remount(&connect, &vm, &export, version, cause) => remounted?,
             };
-            if !mount.is_resumed() {
-                warn(format!(
-                    "{path} is a new mount; unless the guest has just booted, restart its programs that had files or \
-                     their working directory there"
-                ));
-            }
+            mount.assume_new_unless_resumed();
         }
     }
 

@@ -148,9 +148,11 @@ impl Mount {
         warnings
     }
 
-    /// True if the guest has kept the mount of an earlier connection.
-    pub(super) fn is_resumed(&self) -> bool {
-        self.notices.contains(&Notice::Resumed)
+    /// For a mount that follows a lost one. A guest does not report a new mount if the old one has gone before.
+    pub(super) fn assume_new_unless_resumed(&mut self) {
+        if !self.notices.iter().any(|notice| matches!(notice, Notice::Resumed | Notice::NewMount)) {
+            self.notices.push(Notice::NewMount);
+        }
     }
 
     /// Waits until each side has all changes that the other has made so far. See [`CatchUp::searches`].
@@ -244,9 +246,17 @@ fn describe(notice: &Notice, mount_point: &OsStr) -> Option<String> {
     let mount_point = mount_point.display();
     let warning = match notice {
         Notice::Resumed => return None,
+        Notice::NewMount => format!(
+            "{mount_point} is a new mount; unless the guest has just booted, restart its programs that had files or \
+             their working directory there"
+        ),
+        Notice::Harmed(path) if path.is_empty() => format!(
+            "a deleted file in {mount_point} has gone with the last connection; restart the guest's program that had it \
+             open"
+        ),
         Notice::Harmed(path) => format!(
-            "{mount_point}/{} has lost a lock or a write with the last connection, or was deleted while it was open; \
-             restart the guest's program that uses it",
+            "{mount_point}/{} has lost a lock or a write with the last connection, or has changed meanwhile; restart \
+             the guest's program that uses it; a file that lacks a write cannot be renamed over another",
             printable(&path.to_string_lossy())
         ),
         Notice::Reserved(path) => format!(
