@@ -42,3 +42,7 @@ db/clean
 db
 db:/
 debian-12
+
+# The column of addresses also has the name of the attribute.
+$ blixard list --no-header --columns ip name=db
+10.77.0.9

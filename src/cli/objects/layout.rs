@@ -106,7 +106,9 @@ impl Layout {
 }
 
 fn position(heading: &[&str], name: &str) -> Result<usize, Failure> {
-    let found = heading.iter().position(|column| column.eq_ignore_ascii_case(name));
+    let find = |name: &str| heading.iter().position(|column| column.eq_ignore_ascii_case(name));
+    // A VM's attribute and its status call the address `ip`.
+    let found = if name == "ip" { find(name).or(find("address")) } else { find(name) };
     found.ok_or_else(|| Failure::Object(blixard_text::unknown("column", name, heading).message))
 }
 
