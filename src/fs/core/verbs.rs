@@ -202,5 +202,5 @@ fn unknown_attribute(key: &str, known: &[&str], context: &str) -> Refusal {
         None if known.len() <= LISTED_MAX => format!("expected one of: {}", known.join(", ")),
         None => "see the file's usage, or the command's --help, for the list".to_owned(),
     };
-    Refusal::invalid(format!("invalid attribute of {context} '{}': {advice}", shown(key)))
+    Refusal::invalid(format!("invalid attribute '{}' for {context}: {advice}", shown(key)))
 }
