@@ -1,6 +1,8 @@
-//! Finds dead links: in the manual, and to it from messages, help texts and comments.
+//! Finds dead links: in the manual, and to it from messages, help texts and comments. Also finds the manual's examples
+//! that no test runs.
 
 use super::{report, root};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// They hold what was built or fetched, or what an earlier release has printed.
@@ -55,6 +57,46 @@ fn the_index_and_the_packages_have_every_page() {
         let files = format!("\"{}", Path::new("docs").join(page.with_file_name("*")).display());
         assert_eq!(manifest.matches(&files).count(), 2, "the two packages need {files}");
     }
+}
+
+#[test]
+fn every_example_is_run_or_listed_with_a_reason() {
+    let mut followed = BTreeSet::new();
+    for (_, text) in texts(&root().join("tests/transcripts")) {
+        let commands = text.lines().filter(|line| line.starts_with("$ "));
+        followed.extend(commands.flat_map(|line| line.split([' ', ';', ')'])).map(str::to_owned));
+    }
+    let lines = include_str!("not-followed.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let listed = BTreeSet::from_iter(lines.map(|line| line.split_once(' ').expect("a reason").0.to_owned()));
+
+    let docs = root().join("docs");
+    let mut left = BTreeSet::new();
+    for (path, text) in texts(&docs) {
+        let page = path.strip_prefix(&docs).unwrap();
+        // `the_tutorial_works` runs all of that page.
+        if !["internals", "reference", "getting-started.md"].iter().any(|other| page.starts_with(other)) {
+            left.extend(sections_with_examples(&text).iter().map(|anchor| format!("{}#{anchor}", page.display())));
+        }
+    }
+    assert!(left.len() > 200, "{} sections", left.len());
+    left.retain(|section| !followed.contains(section));
+    let unlisted = left.difference(&listed).map(|section| format!("{section}: follow it in a transcript"));
+    report(unlisted.chain(listed.difference(&left).map(|section| format!("{section}: remove it from the list"))));
+}
+
+/// The anchors of the sections that have an indented block.
+fn sections_with_examples(page: &str) -> Vec<String> {
+    let mut anchors = Vec::new();
+    let mut heading = "";
+    let outside_fences = page.split("```").step_by(2);
+    for paragraph in outside_fences.flat_map(|text| text.split("\n\n")) {
+        if paragraph.starts_with('#') {
+            heading = paragraph;
+        } else if paragraph.starts_with("    ") {
+            anchors.push(anchor_of(heading));
+        }
+    }
+    anchors
 }
 
 fn exists(file: &Path, anchor: &str) -> bool {

@@ -92,7 +92,7 @@ fn opentofu_keeps_its_state_in_the_cluster() {
 }
 
 /// `tofu` on PATH, or the one that `./test all` has installed.
-fn find_tofu() -> Option<PathBuf> {
+pub(super) fn find_tofu() -> Option<PathBuf> {
     let installed = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("opentofu/bin");
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).chain([installed]).map(|dir| dir.join("tofu")).find(|file| file.is_file())

@@ -13,6 +13,7 @@ mod devices;
 mod disks;
 mod exec;
 mod failover;
+mod manual;
 pub(super) mod migration;
 mod no_quorum;
 mod recovery;

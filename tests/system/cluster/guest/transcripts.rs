@@ -8,7 +8,7 @@ use crate::transcript::{check_output, load_steps, to_script};
 
 /// `name` may list several transcripts, which share one shell. CI often runs only the first part of a subject, and
 /// `soak::slowest` runs it with the parts that continue it.
-fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
+pub(super) fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     let steps = Vec::from_iter(name.split(' ').flat_map(|name| load_steps(&format!("cluster/{name}.sh"))));
     let lab = Lab::new(hosts);
     let mut shell = Shell::start(&lab, cluster(&lab, hosts), &to_script(&steps));
@@ -16,7 +16,7 @@ fn run(cluster: fn(&Lab, usize) -> Vec<Node>, hosts: usize, name: &str) {
     shell.finish();
 }
 
-fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
+pub(super) fn local(lab: &Lab, hosts: usize) -> Vec<Node> {
     cluster_with_hypervisor("qemu", lab, hosts)
 }
 
@@ -68,7 +68,7 @@ fn with_systemctl(lab: &Lab, hosts: usize) -> Vec<Node> {
     form_cluster(nodes)
 }
 
-fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
+pub(super) fn shared(lab: &Lab, hosts: usize) -> Vec<Node> {
     shared_storage::cluster(lab, hosts).0
 }
 
