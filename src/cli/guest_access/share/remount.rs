@@ -5,7 +5,7 @@ use super::mount::Mount;
 use crate::guest_access::code_of;
 use blixard_client::Cluster;
 use blixard_client::internal::Session;
-use blixard_client::view::VmState;
+use blixard_client::view::{self, VmState};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::warn;
 use blixard_share::protocol::{Notice, Version};
@@ -69,9 +69,19 @@ async fn mount_when_ready(
     if client.vm(vm).find().await?.is_none() {
         return Ok(None);
     }
-    let needs_share =
-        |state: &VmState| *state == VmState::Running || (cause == Cause::Connection && *state == VmState::Stopping);
-    client.vm(vm).until(|status| needs_share(&status.state) && status.guest_ready).await?;
+    let is_cut_off = cause == Cause::Connection;
+    let is_ready = |status: &view::Vm| {
+        status.guest_ready && (status.state == VmState::Running || (is_cut_off && status.state == VmState::Stopping))
+    };
+    // Only the VM's node knows whether the old guest of a restart is still shutting down.
+    let may_be_restarting = |status: &view::Vm| is_cut_off && status.state == VmState::Starting;
+    let status = client.vm(vm).until(|status| is_ready(status) || may_be_restarting(status)).await?;
+    if !is_ready(&status) {
+        if let Ok(mount) = Mount::start(client, vm, export, None).await {
+            return Ok(Some(mount));
+        }
+        client.vm(vm).until(is_ready).await?;
+    }
     // A newer agent reports this itself.
     let must_look = last_version == Version::One && !export.mount.is_read_only;
     let covers_files = must_look && has_files(client, vm, export).await.unwrap_or(false);

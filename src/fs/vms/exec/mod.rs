@@ -19,7 +19,7 @@ pub(crate) use request::USAGE as NEW_USAGE;
 
 use crate::access::privacy::Readers;
 use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
-use blixard_engine_state::{AccessTarget, ActualState, Permission, VmId};
+use blixard_engine_state::{AccessTarget, Permission, VmId};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 16,
@@ -94,9 +94,8 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vms.get(VmId(scope.object))?;
     let exists = match vm.power.node {
-        Some(node) if node != scope.server.node() => {
-            matches!(vm.power.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)
-        }
+        // A VM that restarts is `starting` already while its old guest shuts down, and still uses its sessions.
+        Some(node) if node != scope.server.node() => vm.power.is_active(),
         _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),
     };
     (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Permission::Use))

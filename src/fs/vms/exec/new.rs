@@ -26,6 +26,8 @@ use tokio::time::timeout;
 /// How long the agent may take to connect and start a command. 9P clients give up on a write after 30 s.
 const START_TIMEOUT: Duration = Duration::from_secs(25);
 const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Its agent is connected already, unless the daemon has just started or the VM has just arrived.
+const EARLIER_GUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Enough for a session's number and a newline, in bytes.
 const NUMBER_BYTES_MAX: usize = 32;
 
@@ -93,9 +95,10 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
     let still_waking = |_| Refusal::again(message!("VM ", vm, " is still waking; try again"));
     let awake = timeout(WAKE_TIMEOUT, open.server.host().keep_awake(vm)).await.map_err(still_waking)??;
     let state = open.server.state();
-    // A guest that stops waits briefly for a share that it has lost.
-    let is_stopping = state.vms.get(vm).is_some_and(|vm| vm.power.actual == ActualState::Stopping);
-    if !(is_stopping && request.is_share()) {
+    // A guest that shuts down waits briefly for a share that it has lost. In a restart, its VM is `starting` by then.
+    let actual = state.vms.get(vm).map(|vm| vm.power.actual);
+    let may_be_shutting_down = matches!(actual, Some(ActualState::Stopping | ActualState::Starting));
+    if !(may_be_shutting_down && request.is_share()) {
         check_ready(&state, vm)?;
     }
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
@@ -137,7 +140,10 @@ async fn start_local(
     awake: Awake,
 ) -> Result<(String, Started), Refusal> {
     let mut spec = request.spec.clone();
-    spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
+    let is_for_earlier_guest = request.is_share() && is_restarting(open, vm).await?;
+    if !is_for_earlier_guest {
+        spec.env = [open.server.host().prepare_exec(vm).await?, spec.env].concat();
+    }
     spec.check_size()?;
     let current = open.server.state().vms.get(vm).cloned().ok_or_else(gone)?;
     let (guest, class) = if current.power.run.has_qemu_ga {
@@ -169,6 +175,20 @@ async fn start_local(
     let session =
         HostExecSession::spawn(open.clone(), request, command, lease, |session| (slot.publish(session), awake));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
+}
+
+/// True if the guest from before a restart still runs. Fails if the VM is booting instead.
+async fn is_restarting(open: &OpenContext, vm: VmId) -> Result<bool, Refusal> {
+    let is_starting = || open.server.state().vms.get(vm).is_some_and(|vm| vm.power.actual == ActualState::Starting);
+    if !is_starting() {
+        return Ok(false);
+    }
+    // A new process is reported as running long before its agent answers.
+    let has_agent = matches!(timeout(EARLIER_GUEST_TIMEOUT, open.server.host().guest(vm)).await, Ok(Ok(_)));
+    if has_agent && is_starting() {
+        return Ok(true);
+    }
+    check_ready(&open.server.state(), vm).map(|()| false)
 }
 
 /// Blixard's own agent, if it can serve the request, and how it counts the session.
