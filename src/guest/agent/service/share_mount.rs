@@ -42,11 +42,11 @@ pub(super) fn serve(
 /// Releases the services that wait for the share, and reports one that has started without it.
 fn announce(share: &Share, has_unit_missed: bool) -> Option<MountedMarker> {
     let point = share.public_path()?;
-    let marker = MountedMarker::create(point).ok();
+    // The marker starts a service that waits, so this check comes first.
     if share.start.spec.extras.knows_service_notice && (has_unit_missed || kept_shares::has_service_missed(point)) {
         share.notify(Notice::ServiceStartedBefore);
     }
-    marker
+    MountedMarker::create(point).ok()
 }
 
 fn mount(
