@@ -191,6 +191,8 @@ pub enum Notice {
     Harmed(OsString),
     /// The mount of a lost share has given way to this one. It needs the same.
     NewMount,
+    /// A share with `--keep` ends while programs use it. Unlike the others, it comes last. It needs the same.
+    StillInUse,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

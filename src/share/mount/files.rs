@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fuser::Errno;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use rustix::fs::RenameFlags;
 
 use super::kept::KeptPoints;
 use super::link::{Link, Recipient};
@@ -69,6 +70,10 @@ impl Files {
     fn written(&self, id: FileId) -> Result<LockedInode<'_>, Errno> {
         let last_write = self.inode(id)?.last_write;
         drop(self.link.wait_for(last_write)?);
+        let may_await_return = !self.inode(id)?.unconfirmed.is_empty();
+        if may_await_return {
+            self.link.wait_for_return()?;
+        }
         self.inode(id)
     }
 
@@ -105,7 +110,7 @@ impl Files {
             inode.entries = Some(BTreeMap::new());
             let target = inode.target(None)?;
             drop(inode);
-            self.link.send(&[Request::Watch(target)], Recipient::Nobody)?;
+            self.link.across_outages(|| self.link.send(&[Request::Watch(target.clone())], Recipient::Nobody))?;
         }
         Ok(())
     }
@@ -158,7 +163,9 @@ impl Files {
         if is_reserved {
             return Err(Errno::EROFS);
         }
-        self.link.call(request)
+        let is_exchange = matches!(request, Request::Rename { flags, .. } if flags & RenameFlags::EXCHANGE.bits() != 0);
+        // A second exchange would undo the first.
+        if is_exchange { self.link.call_once(&request) } else { self.link.call(request) }
     }
 
     fn is_reserved(&self, place: &Place) -> bool {
@@ -272,7 +279,7 @@ impl Files {
         Ok(())
     }
 
-    pub(super) fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
+    fn open_on_server(&self, id: FileId, handle: Handle, writes: bool) -> Result<(), Errno> {
         let open =
             |through| self.call_unless_reserved(Request::Open { target: self.target(id, through)?, handle, writes });
         let pin = if writes { None } else { self.inode(id)?.pin() };
@@ -337,7 +344,8 @@ impl Files {
         let has_written = std::mem::replace(&mut open.has_written, true);
         let has_failed = open.error.is_some();
         drop(inode);
-        if !has_failed && let Err(errno) = self.link.send(&[request], Recipient::Writers(id)) {
+        let send = || self.link.send(std::slice::from_ref(&request), Recipient::Writers(id));
+        if !has_failed && let Err(errno) = self.link.across_outages(send) {
             self.inode(id)?.lose_write();
             return Err(errno);
         }

@@ -392,7 +392,7 @@ impl Filesystem for Router {
     fn statfs(&self, _: &Caller, id: INodeNo, reply: ReplyStatfs) {
         // `df` need not wait for a lost client, and another share recognises the mount by this error.
         let Some((share, _)) = self.shares.file_at_once(id) else { return reply.error(ENDED) };
-        match share.files.link.call(Request::Space) {
+        match share.files.link.call_once(&Request::Space) {
             Ok(Reply::Space { block_bytes, blocks, free_blocks, files, free_files }) => {
                 reply.statfs(
                     blocks,

@@ -126,7 +126,7 @@ impl Link {
         connection.input
     }
 
-    /// The thread that receives then fails the pending requests.
+    /// The thread that receives then ends the share, or begins an outage.
     pub(super) fn cut(&self) {
         self.state().cut.iter().for_each(EndSignal::raise);
     }
@@ -135,9 +135,34 @@ impl Link {
         self.state.lock()
     }
 
+    /// Repeats the request after an outage. The server may have carried it out just before, and then refuses the
+    /// repetition of a new name or of a removal.
     pub(super) fn call(&self, request: Request) -> Result<Reply, Errno> {
-        let number = self.send(&[request], Recipient::Caller)?;
-        self.wait_for(number)?.replies.remove(&number).unwrap_or(Err(Errno::EIO))
+        self.across_outages(|| self.call_once(&request))
+    }
+
+    pub(super) fn call_once(&self, request: &Request) -> Result<Reply, Errno> {
+        self.call_all(std::slice::from_ref(request))?.pop().unwrap_or(Err(Errno::EIO))
+    }
+
+    /// Takes one round trip. Fails if the connection is lost meanwhile.
+    pub(super) fn call_all(&self, requests: &[Request]) -> Result<Vec<Result<Reply, Errno>>, Errno> {
+        let first = self.send(requests, Recipient::Caller)?;
+        let numbers = first..first + requests.len() as u64;
+        let mut state = self.wait_for(numbers.end - 1)?;
+        let replies = Vec::from_iter(numbers.filter_map(|number| state.replies.remove(&number)));
+        if replies.len() < requests.len() { Err(Errno::ENOTCONN) } else { Ok(replies) }
+    }
+
+    /// Makes another attempt after each outage that has made one fail.
+    pub(super) fn across_outages<T>(&self, attempt: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+        loop {
+            let outcome = attempt();
+            if !matches!(outcome, Err(Errno::ENOTCONN)) || self.state().outage.is_none() {
+                return outcome;
+            }
+            self.wait_for_return()?;
+        }
     }
 
     /// Returns the number of the first request.
@@ -149,15 +174,23 @@ impl Link {
             return Err(Errno::ENOTCONN);
         }
         let first = state.answered + state.pending.len() as u64 + 1;
+        let awaits_return = state.awaits_return;
         if let Recipient::Writers(id) = recipient {
-            state.replica.get_mut(id)?.last_write = first;
+            let inode = state.replica.get_mut(id)?;
+            inode.last_write = first;
+            if awaits_return {
+                inode.unconfirmed.extend(requests.iter().cloned());
+            }
         }
         state.pending.extend(requests.iter().map(|_| recipient));
         drop(state);
         let sent = requests.iter().try_for_each(|request| protocol::send(&mut *output, request));
         if sent.and_then(|()| output.flush()).is_err() {
             self.cut();
-            return Err(Errno::ENOTCONN);
+            // Otherwise the requests are pending, like any others when an outage begins.
+            if !awaits_return {
+                return Err(Errno::ENOTCONN);
+            }
         }
         Ok(first)
     }
@@ -361,26 +394,24 @@ impl State {
         self.phase == Phase::Serving && self.cut.is_none()
     }
 
-    /// The server may or may not have carried out the pending requests, so none of them is repeated.
+    /// The pending requests get no reply. Their callers repeat them, and [`super::resume`] repeats the writes.
     fn begin_outage(&mut self) {
         self.cut = None;
         self.outage.get_or_insert_with(Instant::now);
         self.replica.drop_unfinished_listing();
-        while let Some(&recipient) = self.pending.front() {
-            if let Recipient::Writers(id) = recipient {
-                self.replica.lose_acknowledged_write(id);
-            }
-            self.deliver(Err(Errno::ENOTCONN));
-        }
+        self.answered += self.pending.len() as u64;
+        self.pending.clear();
     }
 
     fn deliver(&mut self, reply: Result<Reply, Errno>) {
         self.answered += 1;
         match (self.pending.pop_front(), reply) {
             (Some(Recipient::Caller), reply) => drop(self.replies.insert(self.answered, reply)),
-            (Some(Recipient::Writers(id)), Err(errno)) => {
-                for open in self.replica.get_mut(id).into_iter().flat_map(|inode| inode.opens.values_mut()) {
-                    open.error = Some(errno);
+            (Some(Recipient::Writers(id)), reply) => {
+                let Ok(inode) = self.replica.get_mut(id) else { return };
+                inode.unconfirmed.pop_front();
+                if let Err(errno) = reply {
+                    inode.fail_opens(errno);
                 }
             }
             _ => {}

@@ -178,7 +178,6 @@ impl Worker {
 
     fn ask_server(&self, request: &LockRequest) -> Result<(), Errno> {
         let &LockRequest { file, handle, kind, mode, .. } = request;
-        self.files.link.wait_for_return()?;
         self.files.ensure_open_on_server(file, handle)?;
         let mut inode = self.files.inode(file)?;
         let dir = inode.names.last().map_or(ROOT, |place| place.dir);
@@ -189,18 +188,15 @@ impl Worker {
             LockKind::File => (None, true),
         };
         open.lock_owners.extend(holder);
-        // It is recorded first, because the connection may be lost just after the answer.
-        let is_new_holder = mode != LockMode::Unlocked && open.lock_holders.insert(holder);
         drop(inode);
-        let outcome = self.files.link.call(Request::Lock { handle, kind, mode, dir });
-        let holds_nothing = match outcome {
-            Ok(_) => mode == LockMode::Unlocked && is_whole_file,
-            Err(_) => is_new_holder,
-        };
-        if holds_nothing && let Some(open) = self.files.inode(file)?.opens.get_mut(&handle) {
-            open.lock_holders.remove(&holder);
+        self.files.link.call(Request::Lock { handle, kind, mode, dir })?;
+        if let Some(open) = self.files.inode(file)?.opens.get_mut(&handle) {
+            if mode != LockMode::Unlocked {
+                open.lock_holders.insert(holder);
+            } else if is_whole_file {
+                open.lock_holders.remove(&holder);
+            }
         }
-        outcome?;
         if mode != LockMode::Unlocked {
             self.files.link.wait_for_invalidations()?;
         }

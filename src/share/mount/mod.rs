@@ -377,6 +377,9 @@ impl Share {
             self.is_lost = true;
             return Some(self);
         }
+        if is_kept && self.start.spec.extras.knows_service_notice && self.is_in_use() {
+            self.notify(Notice::StillInUse);
+        }
         let unfinished = self.link.state().replica.open_for_writing();
         for id in unfinished {
             self.own_mount.write_back(id);
@@ -385,6 +388,13 @@ impl Share {
         let will_return = is_kept && !self.link.state().is_dismissed;
         self.is_lost = !self.link.drain() || will_return;
         None
+    }
+
+    fn is_in_use(&self) -> bool {
+        // The mounts of `--local` make it busy too.
+        let has_working_directory =
+            self.start.spec.local.is_empty() && self.public_path().is_some_and(mount_point::is_busy);
+        has_working_directory || self.link.state().replica.has_open_files()
     }
 
     /// Such shares get new mounts, because the order of their return decides which covers which.

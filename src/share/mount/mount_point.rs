@@ -183,6 +183,11 @@ pub(super) fn is_mounted(mount: &Mount) -> bool {
     mountinfo::read().unwrap_or_default().iter().any(is_same)
 }
 
+/// True if a program uses the share at this path. Call it only once for a mount, because a second call unmounts it.
+pub(super) fn is_busy(path: &Path) -> bool {
+    has_share(path) && unmount(path, UnmountFlags::EXPIRE) == Err(Errno::BUSY)
+}
+
 /// The share that programs reach at this path.
 pub(super) fn share_at(path: &Path) -> Option<Mount> {
     let topmost = mountinfo::read().unwrap_or_default().into_iter().rfind(|mount| mount.point == path);

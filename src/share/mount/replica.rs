@@ -1,6 +1,6 @@
 //! The guest's copy of the directories that it has listed. Only the server's messages change names and attributes.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use fuser::Errno;
 
 use super::events::{Events, Removed};
-use crate::protocol::{Attributes, Cause, Change, FileId, Handle, LockOwner, Place, ROOT, Target};
+use crate::protocol::{Attributes, Cause, Change, FileId, Handle, LockOwner, Place, ROOT, Request, Target};
 
 /// Directories can form a cycle between two messages.
 const DEPTH_MAX: usize = 256;
@@ -40,6 +40,8 @@ pub(super) struct Inode {
     pub(super) needs_stat: bool,
     /// The number of the last request that wrote to it.
     pub(super) last_write: u64,
+    /// The writes that have no reply yet, if the share outlasts its connection. The buffers of the stream bound them.
+    pub(super) unconfirmed: VecDeque<Request>,
     /// A write has failed for lack of a connection, so the server cannot know that the file is incomplete.
     pub(super) has_lost_write: bool,
     /// It has lost a write or an open, and the user has not heard of that yet.
@@ -155,6 +157,10 @@ impl Replica {
         self.inodes.iter().filter(|(_, inode)| inode.has_writers()).map(|(id, _)| *id).collect()
     }
 
+    pub(super) fn has_open_files(&self) -> bool {
+        self.inodes.values().flat_map(|inode| inode.opens.values()).any(|open| open.pinned.is_none())
+    }
+
     pub(super) fn invalidate_attributes(&mut self) {
         let cached = self.inodes.iter().filter(|(_, inode)| inode.is_known);
         self.invalidations.extend(cached.map(|(id, _)| Invalidation::Attributes(*id)));
@@ -164,10 +170,12 @@ impl Replica {
         self.inodes.values_mut().map(Box::as_mut)
     }
 
-    /// The program was told that its write has succeeded, so the kernel has cached the data.
-    pub(super) fn lose_acknowledged_write(&mut self, id: FileId) {
+    /// Programs were told that these writes have succeeded, and the kernel has cached their data.
+    pub(super) fn lose_unconfirmed_writes(&mut self, id: FileId) {
         let Ok(inode) = self.get_mut(id) else { return };
+        inode.unconfirmed.clear();
         inode.lose_write();
+        inode.fail_opens(Errno::EIO);
         self.invalidations.insert(Invalidation::Data(id));
     }
 
@@ -397,10 +405,18 @@ impl Inode {
             has_grown: false,
             needs_stat: false,
             last_write: 0,
+            unconfirmed: VecDeque::new(),
             has_lost_write: false,
             has_unreported_loss: false,
             replaced_another: None,
             changed_by_another: None,
+        }
+    }
+
+    /// Reports the error of an acknowledged write to all who have the file open.
+    pub(super) fn fail_opens(&mut self, errno: Errno) {
+        for open in self.opens.values_mut() {
+            open.error = Some(errno);
         }
     }
 

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use fuser::Errno;
 
 use super::files::Files;
-use super::link::Recipient;
 use super::replica::{Inode, Replica};
 use crate::protocol::{FileId, Handle, ROOT, Request, Time};
 
@@ -18,16 +17,27 @@ struct UsedFile {
     size_and_time: (u64, Time),
     /// The user must hear of it, even if it is gone by now.
     has_unreported_loss: bool,
+    unconfirmed: Vec<Request>,
     /// Each with whether it writes.
     opens: Vec<(Handle, bool)>,
 }
 
 /// Returns the files that programs cannot go on using as they were. Requests wait until this has ended.
 pub(super) fn resume(files: &Files) -> Result<Vec<PathBuf>, Errno> {
-    let used = forget_last_server(&mut files.link.state().replica);
+    let mut used = forget_last_server(&mut files.link.state().replica);
     list_again(files)?;
-    for file in &used {
-        open_again(files, file)?;
+    for file in &mut used {
+        let remaining = files.inode(file.id).ok().and_then(|inode| remaining_writes(file, size_and_time(&inode)));
+        let is_changed_by_another = remaining.is_none();
+        let is_complete = match remaining {
+            Some(writes) => write_again(files, file.id, writes)?,
+            None => file.unconfirmed.is_empty(),
+        };
+        if !is_complete {
+            file.has_unreported_loss = true;
+            files.link.state().replica.lose_unconfirmed_writes(file.id);
+        }
+        open_again(files, file, is_changed_by_another)?;
     }
     files.link.end_outage();
     files.link.wait_for_invalidations()?;
@@ -46,12 +56,13 @@ fn forget_last_server(replica: &mut Replica) -> Vec<UsedFile> {
     for inode in replica.inodes_mut() {
         inode.is_outdated = inode.entries.is_some();
         let opens = sort_out_opens(inode);
-        if inode.has_unreported_loss || !opens.is_empty() {
+        if inode.has_unreported_loss || !inode.unconfirmed.is_empty() || !opens.is_empty() {
             used.push(UsedFile {
                 id: inode.attributes.id,
                 path: PathBuf::new(),
                 size_and_time: size_and_time(inode),
                 has_unreported_loss: inode.has_unreported_loss,
+                unconfirmed: inode.unconfirmed.clone().into(),
                 opens,
             });
         }
@@ -90,11 +101,7 @@ fn list_again(files: &Files) -> Result<(), Errno> {
         // The listing of a parent may have had this directory too.
         let outdated = Vec::from_iter(level.iter().copied().filter(is_outdated));
         let requests = Vec::from_iter(outdated.iter().flat_map(|dir| files.target(*dir, None)).map(Request::List));
-        let first = files.link.send(&requests, Recipient::Nobody)?;
-        drop(files.link.wait_for(first + requests.len() as u64 - 1)?);
-        if files.link.is_lost() {
-            return Err(Errno::ENOTCONN);
-        }
+        files.link.call_all(&requests)?;
         let failed = Vec::from_iter(outdated.into_iter().filter(is_outdated));
         let replica = &mut files.link.state().replica;
         failed.into_iter().for_each(|dir| forget_listing(replica, dir));
@@ -118,21 +125,58 @@ fn forget_listing(replica: &mut Replica, dir: FileId) {
     }
 }
 
-fn open_again(files: &Files, file: &UsedFile) -> Result<(), Errno> {
-    // A guest that has returned to saved memory would overwrite newer data from its old offset.
-    let is_changed_by_another =
-        files.inode(file.id).is_ok_and(|inode| !inode.has_lost_write && size_and_time(&inode) != file.size_and_time);
-    for &(handle, writes) in &file.opens {
-        let is_lost = if writes && is_changed_by_another {
-            true
-        } else {
-            match files.open_on_server(file.id, handle, writes) {
-                Err(Errno::ENOTCONN) => return Err(Errno::ENOTCONN),
-                // It has been deleted or replaced.
-                outcome => outcome.is_err(),
+/// Those of a file's unconfirmed writes that have not arrived. None if somebody else has changed the file, or this guest
+/// has returned to saved memory: a write at an old offset would then destroy newer data.
+fn remaining_writes(file: &UsedFile, (size, time): (u64, Time)) -> Option<&[Request]> {
+    let is_unchanged = (size, time) == file.size_and_time;
+    let has_grown = size > file.size_and_time.0;
+    for (index, write) in file.unconfirmed.iter().enumerate() {
+        let Request::Write { offset, data, appends, .. } = write else { continue };
+        // The server writes in order, so the first write that ends here has given the file its size. That size can
+        // reach the guest before the reply, and only an append must not be repeated then.
+        if offset + data.len() as u64 == size && (has_grown || (*appends && is_unchanged)) {
+            return file.unconfirmed.get(index + 1..);
+        }
+    }
+    is_unchanged.then_some(&file.unconfirmed)
+}
+
+/// False if one of them fails. Their own handles may have been closed since.
+fn write_again(files: &Files, id: FileId, writes: &[Request]) -> Result<bool, Errno> {
+    if !writes.is_empty() {
+        let Ok(target) = files.target(id, None) else { return Ok(false) };
+        let own = files.new_handle();
+        let mut requests = vec![Request::Open { target, handle: own, writes: true }];
+        for mut write in writes.iter().cloned() {
+            if let Request::Write { handle, .. } = &mut write {
+                *handle = own;
             }
-        };
-        if is_lost && let Ok(mut inode) = files.inode(file.id) {
+            requests.push(write);
+        }
+        requests.push(Request::Close(own));
+        if files.link.call_all(&requests)?.iter().any(Result::is_err) {
+            return Ok(false);
+        }
+    }
+    if let Ok(mut inode) = files.inode(id) {
+        inode.unconfirmed.clear();
+    }
+    Ok(true)
+}
+
+fn open_again(files: &Files, file: &UsedFile, is_changed_by_another: bool) -> Result<(), Errno> {
+    for &(handle, writes) in &file.opens {
+        let mut is_open = false;
+        // It has no target if it was deleted or replaced.
+        if !(writes && is_changed_by_another)
+            && let Ok(target) = files.target(file.id, None)
+        {
+            is_open = files.link.call_all(&[Request::Open { target, handle, writes }])?.iter().all(Result::is_ok);
+        }
+        let is_still_wanted = files.inode(file.id).is_ok_and(|inode| inode.opens.contains_key(&handle));
+        if !is_still_wanted {
+            files.close_on_server(handle);
+        } else if !is_open && let Ok(mut inode) = files.inode(file.id) {
             inode.lose_open(handle);
         }
     }
@@ -141,4 +185,36 @@ fn open_again(files: &Files, file: &UsedFile) -> Result<(), Errno> {
 
 fn size_and_time(inode: &Inode) -> (u64, Time) {
     (inode.attributes.size, inode.attributes.modified)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_writes_that_have_not_arrived_are_repeated() {
+        let time = |seconds| Time { seconds, nanoseconds: 0 };
+        // A file of 10 bytes gets three writes of 2.
+        let remaining = |appends, first: u64, size, seconds| {
+            let write = |offset| Request::Write { handle: 1, offset, appends, data: vec![0; 2].into() };
+            let file = UsedFile {
+                id: 2,
+                path: PathBuf::new(),
+                size_and_time: (10, time(0)),
+                has_unreported_loss: false,
+                unconfirmed: [first, first + 2, first + 4].map(write).into(),
+                opens: Vec::new(),
+            };
+            remaining_writes(&file, (size, time(seconds))).map(<[Request]>::len)
+        };
+        for appends in [false, true] {
+            assert_eq!(remaining(appends, 10, 10, 0), Some(3));
+            assert_eq!(remaining(appends, 10, 14, 1), Some(1));
+            assert_eq!(remaining(appends, 10, 16, 1), Some(0));
+            for foreign_size in [0, 10, 13, 100] {
+                assert_eq!(remaining(appends, 10, foreign_size, 1), None);
+            }
+        }
+        assert_eq!([remaining(false, 8, 10, 0), remaining(true, 8, 10, 0)], [Some(3), Some(2)]);
+    }
 }

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 fn kept() -> Setup {
     let mut setup = Setup::new();
@@ -45,6 +46,38 @@ fn directories_and_open_files_outlast_each_loss() {
     share.end();
     assert_eq!(shell(&share.host, "cat a/b/1 a/b/2 a/log"), "savedsaved12");
     assert_eq!(save_in(&dir, "late").unwrap_err().kind(), ErrorKind::NotConnected);
+}
+
+#[test]
+fn busy_writers_lose_nothing_and_see_no_error() {
+    let setup = kept();
+    let mut share = setup.mount("guest");
+    let files = [append_to(&share.guest.join("appended")), File::create(share.guest.join("written")).unwrap()];
+    let is_done = AtomicBool::new(false);
+    let line = |number: u64| format!("{number}\n");
+    let counts = std::thread::scope(|scope| {
+        let writers = files.each_ref().map(|mut file| {
+            let numbers = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
+            scope.spawn(move || numbers.map(|number| file.write_all(line(number).as_bytes()).unwrap()).count() as u64)
+        });
+        for _ in 0..20 {
+            let size = || ["appended", "written"].map(|name| share.host.join(name).metadata().unwrap().len());
+            let before = size();
+            wait_for("more lines", || writers.iter().any(|writer| writer.is_finished()) || size() > before);
+            let waiting = share.lose();
+            share = setup.return_to("guest");
+            waiting.join().unwrap();
+        }
+        is_done.store(true, Ordering::Relaxed);
+        writers.map(|writer| writer.join().unwrap())
+    });
+    for ((file, name), count) in files.iter().zip(["appended", "written"]).zip(counts) {
+        file.sync_all().unwrap();
+        assert!(
+            fs::read_to_string(share.host.join(name)).unwrap() == String::from_iter((0..count).map(line)),
+            "{name}"
+        );
+    }
 }
 
 #[test]

@@ -15,9 +15,8 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeWriter};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::mpsc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 static RELAY: TaskKind = TaskKind::new("share-relay");
@@ -50,6 +49,7 @@ pub(super) struct Mount {
     /// In the guest.
     path: OsString,
     pub(super) notices: Vec<Notice>,
+    later_notices: mpsc::Receiver<Notice>,
     pub(super) incomplete: IncompleteFiles,
 }
 
@@ -103,7 +103,7 @@ impl Mount {
         let (session, version) = dial(client, vm, export, within).await?;
         let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
         let (events, last_event) = watch::channel(None);
-        let (report_notice, notices) = mpsc::sync_channel(NOTICES_MAX);
+        let (report_notice, later_notices) = mpsc::channel(NOTICES_MAX);
         let (report_failed_writes, failed_writes) = watch::channel(Vec::new());
         let on_event = move |event| match event {
             Event::FailedWrites(files) => drop(report_failed_writes.send(files)),
@@ -122,6 +122,7 @@ impl Mount {
             neighbours: Neighbours::announce(&export.dir, &export.mount, vm, version),
             path: export.mount.path.clone(),
             notices: Vec::new(),
+            later_notices,
             incomplete: IncompleteFiles { dir: export.dir.clone(), current: failed_writes, reported: Vec::new() },
         };
         match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
@@ -129,7 +130,7 @@ impl Mount {
                 Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {}", printable(&reason))))
             }
             Some(_) => {
-                mount.notices.extend(notices.try_iter().take(NOTICES_MAX));
+                mount.notices = take_notices(&mut mount.later_notices);
                 Ok(mount)
             }
             None => Err(mount.failure().await),
@@ -175,11 +176,15 @@ impl Mount {
         }
     }
 
-    pub(super) async fn end(self) -> Result<(), Failure> {
+    pub(super) async fn end(mut self) -> Result<(), Failure> {
         drop(self.control);
         let unconfirmed =
             |_| Failure::GuestAccess("the guest did not end the share; its open files may lack data".to_owned());
-        timeout(UNMOUNT_TIMEOUT, self.relay).await.map_err(unconfirmed)?.map_err(has_failed)?
+        let ended = timeout(UNMOUNT_TIMEOUT, self.relay).await;
+        for notice in take_notices(&mut self.later_notices) {
+            describe(&notice, &self.path).into_iter().for_each(warn);
+        }
+        ended.map_err(unconfirmed)?.map_err(has_failed)?
     }
 
     /// The guest sees a lost client. Only for a process that is about to exit.
@@ -242,10 +247,18 @@ async fn serve(
     }
 }
 
+fn take_notices(queue: &mut mpsc::Receiver<Notice>) -> Vec<Notice> {
+    std::iter::from_fn(|| queue.try_recv().ok()).take(NOTICES_MAX).collect()
+}
+
 fn describe(notice: &Notice, mount_point: &OsStr) -> Option<String> {
     let mount_point = mount_point.display();
     let warning = match notice {
         Notice::Resumed => return None,
+        Notice::StillInUse => format!(
+            "programs in the guest were still using {mount_point}, and can save nothing there now; restart them once \
+             the directory is shared again; to restart this command without that, end it with SIGKILL"
+        ),
         Notice::NewMount => format!(
             "{mount_point} is a new mount; unless the guest has just booted, restart its programs that had files or \
              their working directory there"

@@ -163,6 +163,11 @@ fn a_containers_service_keeps_its_state_in_a_share() {
 }
 
 #[test]
+fn a_service_saves_at_a_restart_through_another_node() {
+    run(local, 2, "kept-elsewhere clean-up");
+}
+
+#[test]
 fn uefi_finds_a_distributions_loader_or_says_what_to_do() {
     run(local, 1, "uefi-loaders");
 }
