@@ -24,11 +24,13 @@ pub(super) struct OwnMount {
     root: RwLock<Option<OwnedFd>>,
     /// The threads that are making a call.
     callers: Mutex<Vec<u32>>,
+    /// Held during a call that sets attributes. The kernel takes the size from its reply, even after a newer one.
+    pub(super) setting_attributes: Mutex<()>,
 }
 
 impl OwnMount {
     pub(super) fn new(link: Arc<Link>) -> OwnMount {
-        OwnMount { link, root: RwLock::default(), callers: Mutex::default() }
+        OwnMount { link, root: RwLock::default(), callers: Mutex::default(), setting_attributes: Mutex::default() }
     }
 
     pub(super) fn attach(&self, root: OwnedFd) {
@@ -66,6 +68,7 @@ impl OwnMount {
 
     /// Has the kernel fetch the invalidated attributes of a file, if that is open. An open fetches them itself.
     pub(super) fn refresh_attributes(&self, id: FileId) {
+        drop(self.setting_attributes.lock());
         let name = match self.link.state().replica.get(id) {
             Ok(inode) if !inode.opens.is_empty() => inode.names.last().cloned(),
             _ => None,

@@ -116,6 +116,7 @@ impl Replay {
         // The kernel reports a change of both times as IN_ATTRIB, and one of the second alone as IN_MODIFY.
         let touch = |last_access: Timespec| {
             let times = Timestamps { last_access, last_modification: NOW };
+            let _setting = self.mount.setting_attributes.lock();
             rustix::fs::utimensat(dir, name, &times, AtFlags::SYMLINK_NOFOLLOW)
         };
         if event.has_new_mode {
