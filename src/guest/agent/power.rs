@@ -34,6 +34,7 @@ fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
 
 /// If this fails, the host kills the VM at the end of its grace period.
 async fn power_off() {
+    let _shuts_down_anyway = super::service::kept_shares::record_shutdown();
     tokio::time::sleep(POWER_OFF_DELAY).await;
     if has_systemd() {
         super::service::kept_shares::wait_before_stop().await;

@@ -9,6 +9,7 @@ mod remount;
 
 use super::catch_all_signals;
 use blixard_client::Cluster;
+use blixard_client::view::VmState;
 use blixard_command::failure::Failure;
 use blixard_command::output::{print_ready, warn};
 use blixard_share::protocol::{MountSpec, Version};
@@ -70,15 +71,19 @@ impl Share {
         // Its name may pass to another VM.
         let view = client.vm(name).view().await?;
         let vm = view.id.to_string();
+        // A guest that is shutting down for a restart would refuse the share.
+        let must_wait = self.keep && matches!(view.state, VmState::Starting | VmState::Stopping);
+        let first = if must_wait { None } else { Some(Mount::start(client, &vm, &export, None).await) };
+        let is_busy = |first: &Result<Mount, Failure>| first.as_ref().is_err_and(|why| why.is_refused_with(Code::Busy));
         let mut _connection;
-        let mut mount = match Mount::start(client, &vm, &export, None).await {
-            Err(failure) if self.keep && failure.is_refused_with(Code::Busy) => {
+        let mut mount = match first {
+            Some(started) if !(self.keep && is_busy(&started)) => started?,
+            _ => {
                 warn(format!("VM {name} is not ready; waiting for its guest"));
                 let mount;
                 (mount, _connection) = remount(&connect, &vm, &export, Version::Two, Cause::Guest).await?;
                 mount
             }
-            started => started?,
         };
         let mut signals = catch_all_signals()?;
         loop {

@@ -17,6 +17,8 @@ use tokio::time::{sleep, timeout};
 /// A guest that stops waits only a few seconds for its share.
 const REMOUNT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
+const RESTART_ATTEMPTS_MAX: usize = 20;
+const RESTART_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why the guest lacks its share.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,13 +77,17 @@ async fn mount_when_ready(
     };
     // Only the VM's node knows whether the old guest of a restart is still shutting down.
     let may_be_restarting = |status: &view::Vm| is_cut_off && status.state == VmState::Starting;
-    let status = client.vm(vm).until(|status| is_ready(status) || may_be_restarting(status)).await?;
-    if !is_ready(&status) {
-        if let Ok(mount) = Mount::start(client, vm, export, None).await {
-            return Ok(Some(mount));
+    for _ in 0..RESTART_ATTEMPTS_MAX {
+        let status = client.vm(vm).until(|status| is_ready(status) || may_be_restarting(status)).await?;
+        if is_ready(&status) {
+            break;
         }
-        client.vm(vm).until(is_ready).await?;
+        match Mount::start(client, vm, export, None).await {
+            Ok(mount) => return Ok(Some(mount)),
+            Err(_is_booting_or_not_connected_yet) => sleep(RESTART_RETRY_DELAY).await,
+        }
     }
+    client.vm(vm).until(is_ready).await?;
     // A newer agent reports this itself.
     let must_look = last_version == Version::One && !export.mount.is_read_only;
     let covers_files = must_look && has_files(client, vm, export).await.unwrap_or(false);

@@ -17,6 +17,7 @@ const RECORDS: &str = "/var/lib/blixard-shares";
 /// It exists once a container's entry point has started, and lists the shares that were mounted then.
 const AT_START_FILE: &str = "/.blixard/private/shares-at-start";
 const MARKER_EXTENSION: &str = "mounted";
+const SHUTDOWN_FILE: &str = "shutting-down";
 /// A client that has lost its node needs a few seconds to return. This leaves most of the default `grace=`.
 const WAIT_BEFORE_STOP: Duration = Duration::from_secs(8);
 
@@ -58,6 +59,21 @@ pub(crate) async fn wait_for(point: &Path) -> io::Result<()> {
     let events = DirectoryEvents::watch(&[records(), DIRECTORY.into()])?;
     while missing().iter().any(|missing| missing == point) {
         events.next().await;
+    }
+    Ok(())
+}
+
+/// From now on, the guest takes only the shares that it is waiting for.
+pub(crate) fn record_shutdown() -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
+    fs::write(Path::new(DIRECTORY).join(SHUTDOWN_FILE), "")
+}
+
+/// A service that is stopping has not read a new share's files, and could save over them.
+pub(super) fn check_may_mount(point: &Path) -> io::Result<()> {
+    let is_awaited = || point.canonicalize().is_ok_and(|point| missing().contains(&point));
+    if Path::new(DIRECTORY).join(SHUTDOWN_FILE).exists() && !is_awaited() {
+        return Err(io::Error::other("it is shutting down"));
     }
     Ok(())
 }

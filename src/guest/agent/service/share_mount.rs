@@ -57,6 +57,7 @@ fn mount(
 ) -> io::Result<()> {
     let spec = &share.start.spec;
     let owner = Account::of(&spec.user)?;
+    kept_shares::check_may_mount(spec.path.as_ref())?;
     fuse_driver::load()?;
     prepare(share, &proc)?;
     let mut directories = Vec::new();
