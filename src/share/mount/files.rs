@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use fuser::Errno;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use rustix::fs::RenameFlags;
 
 use super::kept::KeptPoints;
 use super::link::{Link, Recipient};
@@ -71,8 +70,10 @@ impl Files {
         let last_write = self.inode(id)?.last_write;
         drop(self.link.wait_for(last_write)?);
         let may_await_return = !self.inode(id)?.unconfirmed.is_empty();
-        if may_await_return {
-            self.link.wait_for_return()?;
+        if may_await_return && let Err(errno) = self.link.wait_for_return() {
+            // The data may still arrive, but the program cannot know that.
+            self.inode(id)?.lose_write();
+            return Err(errno);
         }
         self.inode(id)
     }
@@ -152,7 +153,12 @@ impl Files {
 
     /// Makes a request, unless it would write where another share belongs.
     pub(super) fn call_unless_reserved(&self, request: Request) -> Result<Reply, Errno> {
-        let is_reserved = match &request {
+        self.check_not_reserved(&request)?;
+        self.link.call(request)
+    }
+
+    fn check_not_reserved(&self, request: &Request) -> Result<(), Errno> {
+        let is_reserved = match request {
             Request::Rename { from, to, .. } => self.is_reserved(from) || self.is_reserved(to),
             Request::Create(place, _)
             | Request::Remove { place, .. }
@@ -160,12 +166,7 @@ impl Files {
             | Request::Set { target: Target::Named(place, _), .. } => self.is_reserved(place),
             _ => false,
         };
-        if is_reserved {
-            return Err(Errno::EROFS);
-        }
-        let is_exchange = matches!(request, Request::Rename { flags, .. } if flags & RenameFlags::EXCHANGE.bits() != 0);
-        // A second exchange would undo the first.
-        if is_exchange { self.link.call_once(&request) } else { self.link.call(request) }
+        if is_reserved { Err(Errno::EROFS) } else { Ok(()) }
     }
 
     fn is_reserved(&self, place: &Place) -> bool {
@@ -189,11 +190,45 @@ impl Files {
         Ok((inode.attributes.id, handle))
     }
 
-    /// Makes a request that takes this name from its file. Those who have the file open can go on reading it.
-    pub(super) fn unlink(&self, place: &Place, request: Request) -> Result<(), Errno> {
+    pub(super) fn remove(&self, place: &Place, is_directory: bool) -> Result<(), Errno> {
+        let request = Request::Remove { place: place.clone(), is_directory };
+        self.check_not_reserved(&request)?;
+        let removed = self.prepare_unlink(place)?;
+        let mut is_repeated = false;
+        self.link.across_outages(|| {
+            // The first attempt may have succeeded, and another file may have the name by now.
+            if std::mem::replace(&mut is_repeated, true) && self.find(place)? != removed {
+                return Ok(());
+            }
+            self.link.call_once(&request).map(drop)
+        })
+    }
+
+    pub(super) fn rename(&self, from: &Place, to: &Place, flags: u32) -> Result<(), Errno> {
+        let request = Request::Rename { from: from.clone(), to: to.clone(), flags };
+        self.check_not_reserved(&request)?;
+        let moved = self.find(from)?;
+        let replaced = self.prepare_unlink(to)?;
+        let mut is_repeated = false;
+        self.link.across_outages(|| {
+            // As for a removal.
+            if std::mem::replace(&mut is_repeated, true) && self.find(from)? != moved {
+                return if self.find(to)? == moved { Ok(()) } else { Err(Errno::ENOENT) };
+            }
+            // The server does the same for the writes that fail there.
+            let is_incomplete = moved.is_some_and(|id| self.inode(id).is_ok_and(|inode| inode.has_lost_write));
+            if is_incomplete && replaced.is_some() {
+                return Err(Errno::EIO);
+            }
+            self.link.call_once(&request).map(drop)
+        })
+    }
+
+    /// Returns the file that is about to lose this name. Those who have it open can go on reading it.
+    fn prepare_unlink(&self, place: &Place) -> Result<Option<FileId>, Errno> {
         let unlinked = self.find(place)?;
         self.hold_readers(|_, id| Some(id) == unlinked);
-        self.call_unless_reserved(request).map(drop)
+        Ok(unlinked)
     }
 
     pub(super) fn open(&self, id: FileId, writes: bool) -> Result<Handle, Errno> {

@@ -183,7 +183,7 @@ impl Filesystem for Router {
         if share.own_mount.is_caller(caller.pid()) {
             return reply_empty(share.names.staging.confirm(), reply);
         }
-        share.names.rename(place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
+        share.names.rename(&place(dir, name), &place(new_dir, new_name), flags.bits(), reply);
     }
 
     fn create(

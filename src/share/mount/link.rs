@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use fuser::{Errno, FileHandle, FopenFlags, ReplyOpen};
@@ -56,6 +57,10 @@ pub(super) struct State {
     pub(super) awaits_return: bool,
     /// When the connection was lost, until the files work again.
     outage: Option<Instant>,
+    /// Grows at the beginning and at the end of each outage.
+    pub(super) outage_changes: u64,
+    /// The thread that has brought the connection. During an outage, the server is ready for no other's requests.
+    connector: Option<ThreadId>,
     /// The batches of invalidations that were taken, and those of them that the kernel has got.
     batches_taken: u64,
     batches_done: u64,
@@ -66,6 +71,7 @@ pub(super) struct State {
 pub(super) struct Link {
     /// The version of the protocol that the server speaks.
     pub(super) version: Version,
+    is_kept: bool,
     /// Locked before `state`.
     output: Mutex<Option<BufWriter<Stream>>>,
     pub(super) end_signal: EndSignal,
@@ -92,12 +98,15 @@ impl Link {
             cut: None,
             awaits_return: false,
             outage: None,
+            outage_changes: 0,
+            connector: None,
             batches_taken: 0,
             batches_done: 0,
             delayed_opens: HashMap::new(),
         };
         Ok(Link {
             version: start.version,
+            is_kept: start.spec.extras.is_kept,
             output: Mutex::default(),
             end_signal: EndSignal::new()?,
             state: Mutex::new(state),
@@ -118,6 +127,7 @@ impl Link {
             connection.cut.raise();
         }
         state.cut = Some(connection.cut);
+        state.connector = Some(std::thread::current().id());
         if state.outage.is_some() {
             // However long it has lasted, its end is near.
             state.outage = Some(Instant::now());
@@ -135,8 +145,8 @@ impl Link {
         self.state.lock()
     }
 
-    /// Repeats the request after an outage. The server may have carried it out just before, and then refuses the
-    /// repetition of a new name or of a removal.
+    /// Repeats the request after an outage. The server may have carried it out just before, and then refuses to
+    /// create a name again.
     pub(super) fn call(&self, request: Request) -> Result<Reply, Errno> {
         self.across_outages(|| self.call_once(&request))
     }
@@ -155,12 +165,18 @@ impl Link {
     }
 
     /// Makes another attempt after each outage that has made one fail.
-    pub(super) fn across_outages<T>(&self, attempt: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(super) fn across_outages<T>(&self, mut attempt: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
         loop {
+            let changes = self.state().outage_changes;
             let outcome = attempt();
-            if !matches!(outcome, Err(Errno::ENOTCONN)) || self.state().outage.is_none() {
+            if !matches!(outcome, Err(Errno::ENOTCONN)) {
                 return outcome;
             }
+            let state = self.state();
+            if state.outage.is_none() && state.outage_changes == changes {
+                return outcome;
+            }
+            drop(state);
             self.wait_for_return()?;
         }
     }
@@ -170,7 +186,9 @@ impl Link {
         let mut output = self.output.lock();
         let Some(output) = output.as_mut() else { return Err(Errno::ENOTCONN) };
         let mut state = self.state();
-        if state.phase == Phase::Ended {
+        let is_too_early = state.outage.is_some() && state.connector != Some(std::thread::current().id());
+        // Nobody repeats a close.
+        if state.phase == Phase::Ended || (is_too_early && !matches!(requests, [Request::Close(_)])) {
             return Err(Errno::ENOTCONN);
         }
         let first = state.answered + state.pending.len() as u64 + 1;
@@ -178,7 +196,7 @@ impl Link {
         if let Recipient::Writers(id) = recipient {
             let inode = state.replica.get_mut(id)?;
             inode.last_write = first;
-            if awaits_return {
+            if self.is_kept {
                 inode.unconfirmed.extend(requests.iter().cloned());
             }
         }
@@ -343,6 +361,7 @@ impl Link {
         let mut state = self.state();
         if state.cut.is_some() {
             state.outage = None;
+            state.outage_changes += 1;
             self.on_phase.notify_all();
         }
     }
@@ -398,6 +417,7 @@ impl State {
     fn begin_outage(&mut self) {
         self.cut = None;
         self.outage.get_or_insert_with(Instant::now);
+        self.outage_changes += 1;
         self.replica.drop_unfinished_listing();
         self.answered += self.pending.len() as u64;
         self.pending.clear();

@@ -189,16 +189,22 @@ impl Worker {
         };
         open.lock_owners.extend(holder);
         drop(inode);
-        self.files.link.call(Request::Lock { handle, kind, mode, dir })?;
-        if let Some(open) = self.files.inode(file)?.opens.get_mut(&handle) {
-            if mode != LockMode::Unlocked {
-                open.lock_holders.insert(holder);
-            } else if is_whole_file {
-                open.lock_holders.remove(&holder);
+        let link = &self.files.link;
+        link.across_outages(|| {
+            let changes = link.state().outage_changes;
+            link.call_once(&Request::Lock { handle, kind, mode, dir })?;
+            if let Some(open) = self.files.inode(file)?.opens.get_mut(&handle) {
+                if mode != LockMode::Unlocked {
+                    open.lock_holders.insert(holder);
+                } else if is_whole_file {
+                    open.lock_holders.remove(&holder);
+                }
             }
-        }
+            // The lock may have gone with its connection before it was recorded.
+            if link.state().outage_changes == changes { Ok(()) } else { Err(Errno::ENOTCONN) }
+        })?;
         if mode != LockMode::Unlocked {
-            self.files.link.wait_for_invalidations()?;
+            link.wait_for_invalidations()?;
         }
         Ok(())
     }

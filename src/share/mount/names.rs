@@ -14,7 +14,7 @@ use super::own_mount::OwnMount;
 use super::pins::Pins;
 use super::replies::{Body, Entry, Replies};
 use super::staging::{Before, Staging};
-use crate::protocol::{FileId, Handle, NewFile, Place, ROOT, Request, Version};
+use crate::protocol::{FileId, Handle, NewFile, Place, ROOT, Version};
 
 pub(super) struct Names {
     pub(super) files: Arc<Files>,
@@ -114,7 +114,7 @@ impl Names {
         {
             return Err(Errno::EBUSY);
         }
-        self.files.unlink(place, Request::Remove { place: place.clone(), is_directory })
+        self.files.remove(place, is_directory)
     }
 
     /// None unless another mount has this file at a second path. Also None for a directory.
@@ -132,23 +132,17 @@ impl Names {
         }
     }
 
-    pub(super) fn rename(&self, from: Place, to: &Place, flags: u32, reply: ReplyEmpty) {
+    pub(super) fn rename(&self, from: &Place, to: &Place, flags: u32, reply: ReplyEmpty) {
         if let Some(local) = self.local_at(to) {
             // Cargo renames a new cache directory to `target`, and accepts a failure if that exists afterwards.
-            let tag = self.existing(&from).and_then(|dir| self.existing(&Place { dir, name: "CACHEDIR.TAG".into() }));
+            let tag = self.existing(from).and_then(|dir| self.existing(&Place { dir, name: "CACHEDIR.TAG".into() }));
             if tag.is_ok() && flags == 0 {
                 return drop(local.create(|| reply.error(Errno::EXDEV)));
             }
             // mv(1) then copies.
             return reply.error(Errno::EXDEV);
         }
-        // The server does the same for the writes that fail there.
-        let is_incomplete =
-            self.existing(&from).and_then(|id| self.files.inode(id)).is_ok_and(|file| file.has_lost_write);
-        if is_incomplete && self.existing(to).is_ok() {
-            return reply.error(Errno::EIO);
-        }
-        match self.files.unlink(to, Request::Rename { from, to: to.clone(), flags }) {
+        match self.files.rename(from, to, flags) {
             Ok(()) => reply.ok(),
             Err(errno) => reply.error(errno),
         }

@@ -7,7 +7,7 @@ use fuser::Errno;
 
 use super::files::Files;
 use super::replica::{Inode, Replica};
-use crate::protocol::{FileId, Handle, ROOT, Request, Time};
+use crate::protocol::{FileId, Handle, ROOT, Reply, Request, Time};
 
 /// A file that the last server had open, or that has lost something, as it was before this connection.
 struct UsedFile {
@@ -27,7 +27,9 @@ pub(super) fn resume(files: &Files) -> Result<Vec<PathBuf>, Errno> {
     let mut used = forget_last_server(&mut files.link.state().replica);
     list_again(files)?;
     for file in &mut used {
-        let remaining = files.inode(file.id).ok().and_then(|inode| remaining_writes(file, size_and_time(&inode)));
+        let is_present = read_back(files, file)?;
+        let now = files.inode(file.id).map(|inode| size_and_time(&inode));
+        let remaining = now.ok().and_then(|now| remaining_writes(file, now, &is_present));
         let is_changed_by_another = remaining.is_none();
         let is_complete = match remaining {
             Some(writes) => write_again(files, file.id, writes)?,
@@ -125,20 +127,36 @@ fn forget_listing(replica: &mut Replica, dir: FileId) {
     }
 }
 
-/// Those of a file's unconfirmed writes that have not arrived. None if somebody else has changed the file, or this guest
-/// has returned to saved memory: a write at an old offset would then destroy newer data.
-fn remaining_writes(file: &UsedFile, (size, time): (u64, Time)) -> Option<&[Request]> {
-    let is_unchanged = (size, time) == file.size_and_time;
-    let has_grown = size > file.size_and_time.0;
-    for (index, write) in file.unconfirmed.iter().enumerate() {
-        let Request::Write { offset, data, appends, .. } = write else { continue };
+/// For each unconfirmed write, whether the file has its data in its place.
+fn read_back(files: &Files, file: &UsedFile) -> Result<Vec<bool>, Errno> {
+    let Ok(target) = files.target(file.id, None) else { return Ok(Vec::new()) };
+    let mut reads = Vec::new();
+    let mut written = Vec::new();
+    for write in &file.unconfirmed {
+        let Request::Write { offset, data, .. } = write else { continue };
+        reads.push(Request::Read { target: target.clone(), offset: *offset, count: data.len() as u32 });
+        written.push(data);
+    }
+    let found = files.link.call_all(&reads)?.into_iter().zip(written);
+    Ok(found.map(|(reply, written)| matches!(reply, Ok(Reply::Data(data)) if data == *written)).collect())
+}
+
+/// Those of a file's unconfirmed writes that may not have arrived. None if somebody else has changed the file, or this
+/// guest has returned to saved memory: a write at an old offset would then destroy newer data.
+fn remaining_writes<'f>(file: &'f UsedFile, (size, time): (u64, Time), is_present: &[bool]) -> Option<&'f [Request]> {
+    let (old_size, old_time) = file.size_and_time;
+    let mut has_overwritten = false;
+    for (index, (write, is_present)) in file.unconfirmed.iter().zip(is_present).enumerate() {
+        let (Request::Write { offset, data, appends, .. }, true) = (write, is_present) else { continue };
         // The server writes in order, so the first write that ends here has given the file its size. That size can
         // reach the guest before the reply, and only an append must not be repeated then.
-        if offset + data.len() as u64 == size && (has_grown || (*appends && is_unchanged)) {
+        if offset + data.len() as u64 == size && (size > old_size || *appends) {
             return file.unconfirmed.get(index + 1..);
         }
+        has_overwritten |= !appends;
     }
-    is_unchanged.then_some(&file.unconfirmed)
+    let is_own_change = time == old_time || has_overwritten;
+    (size == old_size && is_own_change).then_some(&file.unconfirmed)
 }
 
 /// False if one of them fails. Their own handles may have been closed since.
@@ -194,8 +212,8 @@ mod tests {
     #[test]
     fn only_the_writes_that_have_not_arrived_are_repeated() {
         let time = |seconds| Time { seconds, nanoseconds: 0 };
-        // A file of 10 bytes gets three writes of 2.
-        let remaining = |appends, first: u64, size, seconds| {
+        // A file of 10 bytes gets three writes of 2, of which so many are found in it.
+        let remaining = |appends, first: u64, found, size, seconds| {
             let write = |offset| Request::Write { handle: 1, offset, appends, data: vec![0; 2].into() };
             let file = UsedFile {
                 id: 2,
@@ -205,16 +223,18 @@ mod tests {
                 unconfirmed: [first, first + 2, first + 4].map(write).into(),
                 opens: Vec::new(),
             };
-            remaining_writes(&file, (size, time(seconds))).map(<[Request]>::len)
+            remaining_writes(&file, (size, time(seconds)), &[0, 1, 2].map(|index| index < found)).map(<[_]>::len)
         };
         for appends in [false, true] {
-            assert_eq!(remaining(appends, 10, 10, 0), Some(3));
-            assert_eq!(remaining(appends, 10, 14, 1), Some(1));
-            assert_eq!(remaining(appends, 10, 16, 1), Some(0));
-            for foreign_size in [0, 10, 13, 100] {
-                assert_eq!(remaining(appends, 10, foreign_size, 1), None);
+            assert_eq!(remaining(appends, 10, 0, 10, 0), Some(3));
+            assert_eq!(remaining(appends, 10, 2, 14, 1), Some(1));
+            assert_eq!(remaining(appends, 10, 3, 16, 1), Some(0));
+            for foreign_size in [0, 10, 12, 100] {
+                assert_eq!(remaining(appends, 10, 0, foreign_size, 1), None);
             }
+            assert_eq!(remaining(appends, 10, 3, 100, 1), None, "it has grown since the guest's memory was saved");
         }
-        assert_eq!([remaining(false, 8, 10, 0), remaining(true, 8, 10, 0)], [Some(3), Some(2)]);
+        assert_eq!([remaining(false, 8, 1, 10, 0), remaining(true, 8, 1, 10, 0)], [Some(3), Some(2)]);
+        assert_eq!(remaining(false, 0, 1, 10, 1), Some(3), "the first has overwritten old data");
     }
 }

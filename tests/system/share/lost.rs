@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 fn kept() -> Setup {
     let mut setup = Setup::new();
@@ -78,6 +78,34 @@ fn busy_writers_lose_nothing_and_see_no_error() {
             "{name}"
         );
     }
+}
+
+#[test]
+fn an_interrupted_rename_or_removal_happens_once() {
+    let setup = kept();
+    let mut share = setup.mount("guest");
+    let [first, second] = ["first", "second"].map(|name| share.guest.join(name));
+    let is_done = AtomicBool::new(false);
+    let rounds = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                fs::write(&first, "x").unwrap();
+                fs::rename(&first, &second).unwrap();
+                fs::remove_file(&second).unwrap();
+                rounds.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        for _ in 0..20 {
+            let before = rounds.load(Ordering::Relaxed);
+            wait_for("more work", || worker.is_finished() || rounds.load(Ordering::Relaxed) > before);
+            let waiting = share.lose();
+            share = setup.return_to("guest");
+            waiting.join().unwrap();
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert_eq!(shell(&share.host, "ls"), "");
 }
 
 #[test]
