@@ -124,9 +124,9 @@ fn frequent_plan() {
         written_mb(nodes[0].pid()) - before
     };
     let await_run = || {
-        let last_success = || nodes[0].value("backups/often/status", "last-success");
-        let earlier = last_success();
-        wait_for("the next run", || last_success() != earlier);
+        let last_backup = || nodes[0].value("backups/often/status", "last-backup");
+        let earlier = last_backup();
+        wait_for("the next run", || last_backup() != earlier);
     };
     let scheduled_mb = || {
         run("$B plan set often every=15s upkeep-every=1d");
