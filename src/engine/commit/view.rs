@@ -90,12 +90,13 @@ impl View {
 
     /// Publishes a new state and the events that led to it.
     pub(crate) fn publish(&self, state: Arc<State>, digest: ChainHash, events: Vec<Event>) {
-        {
-            let mut ring = self.ring.lock();
-            ring.events.extend(events);
-            ring.trim();
-        }
-        self.published.store(Arc::new(PublishedState { state, digest }));
+        let mut ring = self.ring.lock();
+        ring.events.extend(events);
+        ring.trim();
+        // Whoever has read an event must find its state. A job's follower would otherwise ignore its last event.
+        let former = self.published.swap(Arc::new(PublishedState { state, digest }));
+        drop(ring);
+        drop(former);
     }
 
     /// Wakes the watchers. Call after [`View::publish`], so that a woken reader sees the change.
