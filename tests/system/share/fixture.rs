@@ -180,6 +180,9 @@ impl Setup {
     }
 }
 
+/// The guest's and the server's.
+type Threads = (JoinHandle<Option<Share>>, JoinHandle<io::Result<()>>);
+
 pub(super) struct Mounted {
     pub(super) host: PathBuf,
     pub(super) guest: PathBuf,
@@ -187,8 +190,7 @@ pub(super) struct Mounted {
     stream: UnixStream,
     control: Option<PipeWriter>,
     events: mpsc::Receiver<Event>,
-    /// The guest's and the server's.
-    threads: Option<(JoinHandle<Option<Share>>, JoinHandle<io::Result<()>>)>,
+    threads: Option<Threads>,
     scratch: Arc<Scratch>,
 }
 
