@@ -147,11 +147,12 @@ follow() {
     } | sed "${here-}; s|/n/blixard|$SCRATCH/alpha/n|g" >"$SCRATCH/script"
     grep -q . "$SCRATCH/script" || { echo "no commands in $*"; return 1; }
     mkdir -p "$SCRATCH/home"
-    env -C "$SCRATCH/home" -u BASH_ENV timeout 300 bash -e -o pipefail "$SCRATCH/script" </dev/null \
-        >"$SCRATCH/output" 2>&1 && return
-    echo "failed: $*"
-    cat "$SCRATCH/script" "$SCRATCH/output"
-    return 1
+    if ! env -C "$SCRATCH/home" -u BASH_ENV timeout 300 bash -e -o pipefail "$SCRATCH/script" </dev/null \
+        >"$SCRATCH/output" 2>&1; then
+        echo "failed: $*"
+        cat "$SCRATCH/script" "$SCRATCH/output"
+        return 1
+    fi
 }
 
 # disk_in_ceph VM: prints the RBD image.
