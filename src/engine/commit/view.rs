@@ -93,7 +93,7 @@ impl View {
         let mut ring = self.ring.lock();
         ring.events.extend(events);
         ring.trim();
-        // Whoever has read an event must find its state. A job's follower would otherwise ignore its last event.
+        // A reader of an event must find its state too. A job's follower would otherwise ignore its last event.
         let former = self.published.swap(Arc::new(PublishedState { state, digest }));
         drop(ring);
         drop(former);

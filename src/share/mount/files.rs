@@ -211,7 +211,7 @@ impl Files {
         let replaced = self.prepare_unlink(to)?;
         let mut is_repeated = false;
         self.link.across_outages(|| {
-            // As for a removal.
+            // The first attempt may have succeeded, and a second one could move another file.
             if std::mem::replace(&mut is_repeated, true) && self.find(from)? != moved {
                 return if self.find(to)? == moved { Ok(()) } else { Err(Errno::ENOENT) };
             }

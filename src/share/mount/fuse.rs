@@ -110,8 +110,8 @@ impl Filesystem for Router {
         if let Err(errno) = set {
             return reply.error(errno);
         }
-        let is_written_anew = size == Some(0);
-        if is_written_anew && let Ok(mut inode) = share.files.inode(id) {
+        let is_emptied = size == Some(0);
+        if is_emptied && let Ok(mut inode) = share.files.inode(id) {
             inode.has_lost_write = false;
         }
         share.reply_attributes(caller, id, reply);

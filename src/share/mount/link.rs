@@ -59,7 +59,7 @@ pub(super) struct State {
     outage: Option<Instant>,
     /// Grows at the beginning and at the end of each outage.
     pub(super) outage_changes: u64,
-    /// The thread that has brought the connection. During an outage, the server is ready for no other's requests.
+    /// The thread that has attached the connection. During an outage only it may send, to prepare the new server.
     connector: Option<ThreadId>,
     /// The batches of invalidations that were taken, and those of them that the kernel has got.
     batches_taken: u64,
@@ -129,7 +129,7 @@ impl Link {
         state.cut = Some(connection.cut);
         state.connector = Some(std::thread::current().id());
         if state.outage.is_some() {
-            // However long it has lasted, its end is near.
+            // Requests wait again, even after a long outage, because the files will work in a moment.
             state.outage = Some(Instant::now());
         }
         self.on_phase.notify_all();
@@ -187,7 +187,7 @@ impl Link {
         let Some(output) = output.as_mut() else { return Err(Errno::ENOTCONN) };
         let mut state = self.state();
         let is_too_early = state.outage.is_some() && state.connector != Some(std::thread::current().id());
-        // Nobody repeats a close.
+        // A close must pass, because it is not repeated and the server may have opened the file again.
         if state.phase == Phase::Ended || (is_too_early && !matches!(requests, [Request::Close(_)])) {
             return Err(Errno::ENOTCONN);
         }

@@ -141,8 +141,8 @@ fn read_back(files: &Files, file: &UsedFile) -> Result<Vec<bool>, Errno> {
     Ok(found.map(|(reply, written)| matches!(reply, Ok(Reply::Data(data)) if data == *written)).collect())
 }
 
-/// Those of a file's unconfirmed writes that may not have arrived. None if somebody else has changed the file, or this
-/// guest has returned to saved memory: a write at an old offset would then destroy newer data.
+/// Those of a file's unconfirmed writes that may not have arrived. None if another program has changed the file, or
+/// this guest has returned to saved memory: a write at an old offset would destroy newer data.
 fn remaining_writes<'f>(file: &'f UsedFile, (size, time): (u64, Time), is_present: &[bool]) -> Option<&'f [Request]> {
     let (old_size, old_time) = file.size_and_time;
     let mut has_overwritten = false;

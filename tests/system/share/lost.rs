@@ -163,7 +163,7 @@ fn a_file_that_was_locked_or_has_changed_fails_and_is_reported() {
     waiting.join().unwrap();
     assert_eq!(share.notices, [Notice::Resumed], "each loss is reported once");
 
-    // A file that lacks a write replaces no other, until it is written anew.
+    // A file that lacks a write replaces no other, until it is truncated and written again.
     assert_eq!(
         shell(&share.guest, "mv locked unlocked || echo refused; echo y >locked; mv locked unlocked"),
         "refused"
