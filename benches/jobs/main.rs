@@ -142,6 +142,8 @@ fn success_report() -> JobReport {
     let exit = JobExit {
         how: ExitKind::Code(0),
         out_of_memory: false,
+        leftover_processes: 0,
+        oom_kills: 0,
         cpu_ms: 1,
         memory_peak_bytes: 1,
         started_ms: 1,

@@ -129,6 +129,10 @@ impl KeyRing {
         self.0.get(id)
     }
 
+    pub fn ids(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

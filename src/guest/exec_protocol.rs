@@ -82,11 +82,22 @@ pub struct GuestExit {
     pub leaves_files: bool,
     /// None if the command never ran.
     pub usage: Option<GuestUsage>,
+    /// The processes that were still running when the command exited, and were killed then.
+    pub leftover_processes: u32,
+    /// How many processes the OOM killer killed. An older agent reports only `out_of_memory`.
+    pub oom_kills: u32,
 }
 
 impl From<GuestExitReason> for GuestExit {
     fn from(reason: GuestExitReason) -> GuestExit {
-        GuestExit { reason, out_of_memory: false, leaves_files: false, usage: None }
+        GuestExit {
+            reason,
+            out_of_memory: false,
+            leaves_files: false,
+            usage: None,
+            leftover_processes: 0,
+            oom_kills: 0,
+        }
     }
 }
 
@@ -101,7 +112,13 @@ impl GuestExit {
         let flags = [(self.out_of_memory, " out-of-memory"), (self.leaves_files, " leaves-files")];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| *word);
         let usage = self.usage.map(|usage| format!(" cpu-ms={} memory-peak={}", usage.cpu_ms, usage.memory_peak_bytes));
-        std::iter::once(reason.as_str()).chain(flags).chain(usage.as_deref()).collect()
+        let mut line: String = std::iter::once(reason.as_str()).chain(flags).chain(usage.as_deref()).collect();
+        for (key, count) in [("leftover-processes", self.leftover_processes), ("oom-kills", self.oom_kills)] {
+            if count > 0 {
+                line += &format!(" {key}={count}");
+            }
+        }
+        line
     }
 
     /// Returns None if the line is malformed.
@@ -119,11 +136,14 @@ impl GuestExit {
         let number = |wanted: &str| rest.iter().find(|word| word.key == wanted)?.value.as_ref()?.parse().ok();
         let usage = number("cpu-ms").zip(number("memory-peak"));
         let usage = usage.map(|(cpu_ms, memory_peak_bytes)| GuestUsage { cpu_ms, memory_peak_bytes });
+        let count = |wanted| number(wanted).map_or(0, |count: u64| u32::try_from(count).unwrap_or(u32::MAX));
         Some(GuestExit {
             reason,
             out_of_memory: has_flag("out-of-memory"),
             leaves_files: has_flag("leaves-files"),
             usage,
+            leftover_processes: count("leftover-processes"),
+            oom_kills: count("oom-kills"),
         })
     }
 }
@@ -146,10 +166,10 @@ mod tests {
         }
 
         #[test]
-        fn exit_statuses_round_trip(code: u8, signal: u8, message in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, usage: Option<(u64, u64)>) {
+        fn exit_statuses_round_trip(code: u8, signal: u8, message in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, usage: Option<(u64, u64)>, leftover_processes in 0..3_u32, oom_kills in 0..3_u32) {
             let usage = usage.map(|(cpu_ms, memory_peak_bytes)| GuestUsage { cpu_ms, memory_peak_bytes });
             for reason in [GuestExitReason::Code(code), GuestExitReason::Signal(signal), GuestExitReason::SpawnFailed(message)] {
-                let exit = GuestExit { reason, out_of_memory, leaves_files, usage };
+                let exit = GuestExit { reason, out_of_memory, leaves_files, usage, leftover_processes, oom_kills };
                 prop_assert_eq!(GuestExit::parse(&exit.print()), Some(exit));
             }
         }

@@ -4,7 +4,7 @@
 use crate::tree_client::Client;
 use crate::world::World;
 use blixard::engine::Engine;
-use blixard::engine::state::{Command, Principal, UserVerb};
+use blixard::engine::state::{Command, Principal, Subject, UserVerb, VmId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -36,6 +36,7 @@ impl UserClient {
                 20..25 => self.revoke_certificates().await,
                 25..45 => self.give_vm().await,
                 45..70 => self.check_visibility().await,
+                70..75 => self.accept_risk().await,
                 _ => self.use_own_vm().await,
             }
         }
@@ -50,6 +51,13 @@ impl UserClient {
         let before_ms = self.world.hosts[self.node].wall_ms.load(Ordering::Relaxed);
         let command = Command::User { name: LEAVER.to_owned(), verb: UserVerb::RevokeCertificates { before_ms } };
         let _unknown_outcome = self.engine.submit(Principal::User("root".to_owned()), vec![command]).await;
+    }
+
+    async fn accept_risk(&self) {
+        let Some(vm) = self.pick_vm(LEAVER) else { return };
+        let is_accepted = self.world.random().percent(70);
+        let command = Command::Risk { name: "unsaved".to_owned(), subject: Some(Subject::Vm(VmId(vm))), is_accepted };
+        let _unknown_outcome = self.engine.submit(Principal::User(LEAVER.to_owned()), vec![command]).await;
     }
 
     fn pick_vm(&self, owner: &str) -> Option<u64> {

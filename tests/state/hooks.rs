@@ -1,10 +1,12 @@
 //! Hooks: which events are spooled, the limits of the spool, permissions, and the sender's reports.
 
 use crate::cluster::{Cluster, spec, user, verb};
-use blixard::engine::state::hook::{Content, Failure, FailureAction, Gap, Hook, HookChanges, Message, SPOOL_MAX};
+use blixard::engine::state::hook::{
+    Content, Failure, FailureAction, Gap, Hook, HookBlock, HookChanges, Message, SPOOL_MAX,
+};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
-    Command, Event, EventKind, HookId, HookVerb, JobId, Principal, Reply, Role, State, Subject, VmId, VmVerb,
+    Command, Event, EventKind, HookId, HookVerb, JobId, Principal, Reply, Role, State, Subject, UserVerb, VmId, VmVerb,
 };
 use blixard::text::Code;
 
@@ -100,6 +102,7 @@ fn failures_mark_the_hook_and_a_dead_message_can_be_retried() {
     let [retry, give_up] = [FailureAction::Retry, FailureAction::GiveUp].map(|action| failed(&cluster, 2, action));
     cluster.submit_ok(Principal::Agent, retry);
     assert_eq!(summary(&cluster.state), ("failing", 3, 0));
+    assert!(!hook(&cluster.state).has_only_failed(), "its first message has arrived");
     cluster.submit_ok(Principal::Agent, give_up.clone());
     assert_eq!(cluster.submit_ok(Principal::Agent, give_up), Reply::Unchanged);
     cluster.submit_ok(Principal::Agent, on_hook(HookVerb::Delivered { position: 3 }));
@@ -178,4 +181,35 @@ fn a_user_has_a_limited_number_of_hooks() {
     cluster.submit_all(user("ann"), vec![new_hook(url(URL)); 32]).unwrap();
     assert_eq!(cluster.submit_err(user("ann"), new_hook(url(URL))).0, Code::NoSpace);
     cluster.submit_ok(user("bob"), new_hook(url(URL)));
+}
+
+#[test]
+fn the_first_failure_of_a_hook_is_recorded() {
+    let mut cluster = with_hook(&["*"]);
+    cluster.submit_ok(user("ann"), on_hook(HookVerb::Test));
+    assert!(!hook(&cluster.state).has_only_failed());
+    cluster.submit_ok(Principal::Agent, failed(&cluster, 1, FailureAction::Retry));
+    assert!(hook(&cluster.state).has_only_failed());
+}
+
+#[test]
+fn an_admin_gives_the_hook_of_a_disabled_user_to_another() {
+    let (mut cluster, _) = crate::secrets::with_token();
+    let secret = |name: &str| HookChanges { secret: Some(name.to_owned()), ..url(URL) };
+    let give = |owner: &str, changes| on_hook(HookVerb::SetOwner { owner: owner.to_owned(), changes });
+    cluster.submit_ok(user("ann"), new_hook(secret("token")));
+    assert_eq!(cluster.submit_err(user("ann"), give("bob", secret(""))).0, Code::Denied);
+    cluster.submit_ok(user("root"), Command::User { name: "ann".to_owned(), verb: UserVerb::Disable });
+    toggle_role(&mut cluster, 1);
+    assert_eq!(cluster.state.hook_block(hook(&cluster.state)), Some(HookBlock::OwnerDisabled));
+    assert_eq!(hook(&cluster.state).backlog(), 0);
+
+    for (owner, changes, code) in
+        [("nobody", secret(""), Code::NotFound), ("eve", secret(""), Code::Invalid), ("bob", url(URL), Code::Invalid)]
+    {
+        assert_eq!(cluster.submit_err(user("root"), give(owner, changes)).0, code, "{owner}");
+    }
+    cluster.submit_ok(user("root"), give("bob", secret("")));
+    toggle_role(&mut cluster, 1);
+    assert_eq!((cluster.state.hook_block(hook(&cluster.state)), hook(&cluster.state).backlog()), (None, 2));
 }

@@ -35,6 +35,8 @@ pub fn exit(how: ExitKind) -> JobExit {
         out_bytes: 5,
         err_bytes: 6,
         files_lost: None,
+        leftover_processes: 0,
+        oom_kills: 0,
     }
 }
 

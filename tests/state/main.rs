@@ -2,6 +2,7 @@
 //! replay.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
+mod accepted_risks;
 mod adapters;
 mod archive;
 mod arrays;

@@ -205,6 +205,7 @@ impl Model {
             Command::VolumeNew { .. } | Command::Volume { .. } | Command::VolumeReport { .. } => {
                 panic!("volumes have their own model")
             }
+            Command::Risk { .. } => panic!("accepted risks have their own tests"),
             Command::Upload { .. } => panic!("uploads have their own tests"),
             Command::Call => panic!("calls have their own model"),
             Command::Recover { .. } | Command::RecoveryReport { .. } | Command::NodeShuttingDown => {

@@ -62,7 +62,10 @@ pub fn expire_lease(cluster: &mut Cluster, node: u64) {
 
 /// Nodes 1 to 3, all with leases.
 pub fn three_nodes() -> Cluster {
-    let mut cluster = Cluster::new();
+    add_beta_and_gamma(Cluster::new())
+}
+
+pub fn add_beta_and_gamma(mut cluster: Cluster) -> Cluster {
     renew_first(&mut cluster);
     assert_eq!((join(&mut cluster, "beta"), join(&mut cluster, "gamma")), (2, 3));
     cluster

@@ -276,3 +276,22 @@ fn a_users_secrets_are_deleted_with_the_user() {
     assert_eq!(cluster.submit_err(user("ann"), job_with("T", "token")).0, Code::NotFound);
     assert!(cluster.state.secrets.iter().map(|secret| secret.name.as_str()).eq(["other"]));
 }
+
+#[test]
+fn an_export_counts_only_for_the_keys_that_it_has() {
+    let (mut cluster, old) = with_token();
+    let exported = |key: &Key| key_verb(KeyVerb::Exported { ids: vec![key.id(), "unknown".to_owned()] });
+    let unexported = |cluster: &Cluster| Vec::from_iter(cluster.state.unexported_keys().into_iter().map(str::to_owned));
+    assert_eq!(unexported(&cluster), [old.id()]);
+    assert_eq!(cluster.submit_err(user("ann"), exported(&old)).0, Code::Denied);
+    assert_eq!(cluster.submit_err(user("root"), exported(&Key::generate().unwrap())).0, Code::NotFound);
+
+    cluster.submit_ok(user("root"), key_verb(KeyVerb::Rotate));
+    let new = add_key(&mut cluster);
+    cluster.submit_ok(user("root"), exported(&old));
+    assert!(unexported(&cluster).is_empty(), "the new key protects nothing yet");
+    set(&mut cluster, "ann", &new, "token", &[b"new"]).unwrap();
+    assert_eq!(unexported(&cluster), [new.id()]);
+    cluster.submit_ok(user("root"), exported(&new));
+    assert!(unexported(&cluster).is_empty());
+}

@@ -291,9 +291,10 @@ proptest! {
     #[test]
     fn any_order_of_requests_and_reports_keeps_the_invariants(
         steps in prop::collection::vec((0..14_u8, prop::sample::select(vec!["a", "b", "c"])), 1..60),
+        is_protected: bool,
     ) {
         let mut cluster = three_nodes();
-        let vm = placed_at(&mut cluster, "beta", with_disk());
+        let vm = placed_at(&mut cluster, "beta", VmSpec { protect: is_protected.then_some(true), ..with_disk() });
         for (step, name) in steps {
             let current = cluster.expect_vm(vm).clone();
             let node = current.disk_node().unwrap().0;

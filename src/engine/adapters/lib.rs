@@ -201,6 +201,12 @@ pub struct AttemptExit {
     pub err_truncated: bool,
     /// A few messages about files of the working directory that could not be saved.
     pub files_lost: Vec<String>,
+    /// The processes that were still running when the main one exited, and were killed then.
+    #[serde(default)]
+    pub leftover_processes: u32,
+    /// The processes that the OOM killer killed. An older shim or guest agent does not count them.
+    #[serde(default)]
+    pub oom_kills: u32,
 }
 
 /// A job's stdout or stderr.

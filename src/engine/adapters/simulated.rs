@@ -210,6 +210,8 @@ impl SimulatedRun {
         AttemptExit {
             outcome,
             out_of_memory: false,
+            leftover_processes: 0,
+            oom_kills: 0,
             cpu_ms: 0,
             memory_peak_bytes: None,
             started_ms: self.started_ns / 1_000_000,
@@ -298,6 +300,8 @@ impl Attempt for SimulatedAttempt {
         let lost = || AttemptExit {
             outcome: AttemptOutcome::Lost("the host crashed while the job was running".to_owned()),
             out_of_memory: false,
+            leftover_processes: 0,
+            oom_kills: 0,
             cpu_ms: 0,
             memory_peak_bytes: None,
             started_ms: 0,

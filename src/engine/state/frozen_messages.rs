@@ -7,6 +7,7 @@
 //! - A VM that cannot sleep or wake emits `trouble` only if its stored error differs from the new one. That text
 //!   includes the refusal of a suspend, a start, a quota or a placement. Those stay in their own modules, but are
 //!   frozen too.
+//! - A call stores its warnings (`call/stored_warnings.rs`), which are part of the state that nodes compare.
 //!
 //! The stored text may have been written by another release. With different wording, two nodes would emit different
 //! events for the same entry and diverge. A new wording needs a new rules number.

@@ -30,6 +30,7 @@
 //! | `hook` | [`Hooks`] | webhooks, and the spools of their undelivered events |
 //! | `tofu` | [`Workspaces`] | OpenTofu states: their locks, and the metadata of their versions |
 //! | `network` | [`Ipam`] | the commands and services of address pools, published ports |
+//! | `accepted_risks.rs` | private | the names of the risks that users have accepted, by object |
 //! | `scheduler` | [`Scheduler`] | allocations, placement of VMs and jobs, drains, reservations |
 //!
 //! The directories use the same file names: `mod.rs` defines the object, `table.rs` the sub-state with its queries and
@@ -53,6 +54,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod accepted_risks;
 pub mod archive;
 pub mod attr_table;
 pub mod backup;
@@ -94,7 +96,7 @@ pub mod vm;
 pub mod volume;
 
 pub use archive::ArchiveRecord;
-pub use backup::{Plan, PlanVerb, Plans};
+pub use backup::{Plan, PlanEvent, PlanVerb, Plans};
 pub use call::Calls;
 pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
 pub use declaration::Declaration;
@@ -299,6 +301,7 @@ pub struct State {
     settings: Arc<ClusterSettings>,
     /// The set of each object that a spec file has created.
     sets: OrdMap<Subject, std::sync::Arc<str>>,
+    accepted_risks: accepted_risks::AcceptedRisks,
     idempotency_keys: IdempotencyKeys,
     directories: OrdMap<ObjectKind, DirectoryTimes>,
 }

@@ -58,6 +58,7 @@ impl State {
         new.workspaces.restore(seq, now);
         new.users.restore();
         new.calls.restore();
+        new.restore_accepted_risks();
         new.clocks = crate::clocks::Clocks::default();
         let last_change = LastChange { seq, at: now };
         for kind in [

@@ -34,6 +34,9 @@ pub const RULES_CALLS: u8 = 26;
 /// owners and `:rw` for `file=`, the values of removed items, `acme-email=`, rounds of saves, `upkeep-every=`, the last
 /// save before a host's shutdown, `undo-recovery`, services that wait for shares, unique UUIDs, and AMD's CPU features.
 pub const RULES_SWEEPS: u8 = 27;
+/// Accepted risks, exports of the cluster key, safety snapshots, changes of a hook's owner, failed writes of volumes,
+/// and the processes that a job has lost.
+pub const RULES_RISKS: u8 = 28;
 
 /// The rules in force.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -282,5 +285,22 @@ decisions! {
         has_unique_uuids,
         /// CPUs are compared without the features of nested virtualisation.
         ignores_nested_cpu_features,
+    }
+    RULES_RISKS {
+        /// The serving node derives a write's warnings, so a call stores only those of its later work.
+        derives_call_warnings,
+        /// A revert of protected data first takes a snapshot of the present disks.
+        takes_safety_snapshots,
+        /// Plans skip a VM with `expire-volumes=yes` only while it will expire.
+        saves_vms_without_expiry,
+        /// Hooks get the failures of a plan that keeps failing once an hour.
+        limits_repeated_failures,
+        /// A volume records a failed write until its next one.
+        records_failed_volume_writes,
+        /// A job's result counts the processes that were killed at its end or by its memory limit.
+        counts_killed_processes,
+        /// The state keeps the evidence that warnings need: a VM's former name and that a plan has saved it, the
+        /// volumes that a snapshot has lost, the failed runs of a schedule, and an image's `WORKDIR`.
+        records_evidence_for_warnings,
     }
 }

@@ -59,16 +59,28 @@ struct JobProcesses {
 }
 
 impl JobProcesses {
-    /// The processes that have left the command's process group. Zombies have no environment and so are not listed.
-    fn escaped(&self) -> Vec<Pid> {
+    /// The processes with the command's marker. Zombies have no environment and so are not listed.
+    fn marked(&self) -> Vec<Pid> {
         let is_marked = |path: PathBuf| {
             let environment = std::fs::read(path.join("environ")).unwrap_or_default();
             environment.split(|byte| *byte == 0).any(|variable| variable == self.marker.as_bytes())
         };
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let marked = entries.filter(|entry| is_marked(entry.path()));
-        let all = marked.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(Pid::from_raw));
-        all.filter(|pid| getpgid(Some(*pid)).is_ok_and(|group| group != self.group)).collect()
+        marked.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(Pid::from_raw)).collect()
+    }
+
+    /// The processes that have left the command's process group.
+    fn escaped(&self) -> Vec<Pid> {
+        let mut all = self.marked();
+        all.retain(|pid| getpgid(Some(*pid)).is_ok_and(|group| group != self.group));
+        all
+    }
+
+    /// The number of processes that would go on running.
+    fn count_running(&self) -> u32 {
+        let running = self.marked().into_iter().filter(|pid| !is_dying(*pid));
+        u32::try_from(running.count()).unwrap_or(u32::MAX)
     }
 
     /// Errors are ignored: a process may have just exited.
@@ -93,6 +105,16 @@ impl JobProcesses {
             }
         }
     }
+}
+
+/// True if the process is gone or has a fatal signal pending, as after `kill $!` in the last line of a script.
+fn is_dying(pid: Pid) -> bool {
+    /// The kernel marks every fatal signal as a pending SIGKILL.
+    const SIGKILL_BIT: u64 = 1 << (Signal::SIGKILL as u32 - 1);
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
+    let Some(pending) = status.lines().find_map(|line| line.strip_prefix("SigPnd:")) else { return false };
+    // A process that has begun to exit has taken its signal, and then gives up its memory.
+    u64::from_str_radix(pending.trim(), 16).is_ok_and(|mask| mask & SIGKILL_BIT != 0) || !status.contains("VmSize:")
 }
 
 #[derive(Debug)]
@@ -346,13 +368,17 @@ async fn watch_exit(
         memory_peak_bytes: rusage.maxrss,
     });
     let status = reaped.map(|reaped| reaped.status);
+    let leftover_processes = processes.count_running();
     processes.kill_all();
     exited.cancel();
     let reason = exit_reason(&status);
     let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    let oom_kills = u32::try_from(oom::kill_count().saturating_sub(oom_kills_before)).unwrap_or(u32::MAX);
     exit_sender.send_replace(Some(GuestExit {
         reason,
-        out_of_memory: oom::kill_count() > oom_kills_before,
+        out_of_memory: oom_kills > 0,
+        leftover_processes,
+        oom_kills,
         leaves_files,
         usage,
     }));

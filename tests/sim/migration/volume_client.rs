@@ -33,6 +33,7 @@ pub async fn act(client: &SimClient) {
         100..102 => send(client, "stop wake=yes", |vm| vm.power.is_asleep() || vm.is_falling_asleep()).await,
         102 => send(client, "delete force=yes", |vm| vm.power.is_asleep()).await,
         103..106 => send(client, "set memory=96M", |vm| vm.power.is_asleep()).await,
+        106..110 => revert_protected(client).await,
         _ => {}
     }
 }
@@ -62,6 +63,15 @@ pub async fn attach(client: &SimClient) {
 pub async fn detach(client: &SimClient) {
     let Some(volume) = volume(client, |volume| volume.vm.is_some()) else { return };
     send(client, &format!("detach volume={} force=yes", volume.name), |vm| Some(vm.id) == volume.vm).await;
+}
+
+/// Reverts a VM while it is protected, so that the revert takes a safety snapshot first.
+async fn revert_protected(client: &SimClient) {
+    let state = client.world.reference().state.clone();
+    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|snapshot| (vm.id, snapshot)));
+    let Some((vm, snapshot)) = pick(client, snapshots) else { return };
+    let lines = format!("set protect=yes\nrevert name={}\nset protect=no\n", snapshot.name);
+    let _refused = client.tree.write(&format!("vms/{vm}/ctl"), &lines).await;
 }
 
 async fn tell_volume(client: &SimClient, line: &str) {

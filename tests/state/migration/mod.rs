@@ -36,7 +36,16 @@ pub fn set_platform(cluster: &mut Cluster, node: u64, platform: Platform) {
 }
 
 pub fn four_nodes() -> Cluster {
-    let mut cluster = three_nodes();
+    add_delta(three_nodes())
+}
+
+/// Like [`four_nodes`], under the last rules whose calls store all their warnings.
+pub fn four_nodes_storing_warnings() -> Cluster {
+    let rules = blixard::engine::state::rules::RULES_SWEEPS;
+    add_delta(crate::reschedule::add_beta_and_gamma(Cluster::under_rules(rules)))
+}
+
+fn add_delta(mut cluster: Cluster) -> Cluster {
     join(&mut cluster, "delta");
     tell_node(&mut cluster, 1, NodeVerb::Cordon);
     for node in BETA..=DELTA {

@@ -61,7 +61,11 @@ fn report_inventory(cluster: &mut Cluster, disk_serial: Option<&str>) {
 
 /// VM 1 runs on beta with the hostdev `stick`, which only beta has.
 fn holding() -> Cluster {
-    let mut cluster = running();
+    holding_in(four_nodes())
+}
+
+fn holding_in(mut cluster: Cluster) -> Cluster {
+    run_on_beta(&mut cluster, with_disk());
     define(&mut cluster, "stick", "beta,port=1-1").unwrap();
     assert!(run(&mut cluster, 1, setting("hostdev+=stick")));
     cluster
@@ -326,7 +330,7 @@ fn only_admins_and_its_users_give_it_to_a_vm() {
 
 #[test]
 fn a_vm_keeps_its_hostdev_when_its_owner_loses_the_right() {
-    let mut cluster = holding();
+    let mut cluster = holding_in(four_nodes_storing_warnings());
     let give_to = |owner: &str| verb(1, set(SpecChanges { owner: Some(owner.to_owned()), ..SpecChanges::default() }));
     assert!(warnings_of(&mut cluster, give_to("bob")).contains("keeps hostdev stick"));
     assert_eq!(warnings_of(&mut cluster, give_to("ann")), "");
@@ -343,7 +347,7 @@ fn a_vm_keeps_its_hostdev_when_its_owner_loses_the_right() {
 
 #[test]
 fn its_memory_is_neither_saved_nor_migrated() {
-    let mut cluster = holding();
+    let mut cluster = holding_in(four_nodes_storing_warnings());
     for verb in [migrate(""), VmVerb::Suspend, VmVerb::SnapshotMemory { name: None }] {
         assert_refused(&mut cluster, 1, verb, Code::Busy, "it has hostdev stick");
     }

@@ -11,6 +11,7 @@ mod missing;
 pub mod recovery;
 mod restore_policy;
 mod rounds;
+mod safety_snapshots;
 mod sleep;
 mod table;
 mod undo_recovery;

@@ -137,3 +137,40 @@ fn a_vm_without_a_process_is_saved_before_the_shutdown_only_if_it_has_run_since_
     });
     assert_eq!(is_owed, [true, false]);
 }
+
+#[test]
+fn a_hook_gets_the_failures_of_a_failing_plan_once_an_hour() {
+    let mut cluster = replicated();
+    let events = Some(vec!["*.backup-failed".to_owned()]);
+    let changes = hook::HookChanges { url: Some("https://chat.example/".to_owned()), events, ..Default::default() };
+    cluster.submit_ok(user("root"), Command::HookNew { name: None, changes, key: None });
+    let backlog = |cluster: &Cluster| cluster.state.hooks.backlog();
+    // Fails the saves of these VMs and the run. Returns the number of new messages.
+    let fail = |cluster: &mut Cluster, round: Round, failing: &[u64]| {
+        let (before, error) = (backlog(cluster), Some("the disk is full".to_owned()));
+        for vm in [1, 2] {
+            let error = error.clone().filter(|_| failing.contains(&vm));
+            report(
+                cluster,
+                round.id,
+                PlanReport::SavedInRound { vm: VmId(vm), requested_ms: round.requested_ms, error },
+            );
+        }
+        report(cluster, round.id, PlanReport::Ended { error: error.filter(|_| !failing.is_empty()) });
+        backlog(cluster) - before
+    };
+    let run = |cluster: &mut Cluster, failing: &[u64]| {
+        let round = next_round(cluster);
+        fail(cluster, round, failing)
+    };
+    assert_eq!(run(&mut cluster, &[1]), 2, "the VM and the plan");
+    assert_eq!(run(&mut cluster, &[1]), 0);
+    assert!(cluster.events.last().unwrap().kind.to_string().starts_with("backup-failed"), "readers get each one");
+    assert_eq!(run(&mut cluster, &[1, 2]), 1, "another VM");
+    assert_eq!((0..60).map(|_| run(&mut cluster, &[1, 2])).sum::<usize>(), 3);
+
+    tell_plan(&mut cluster, "away", PlanVerb::Start(Task::Backup));
+    let manual = plan(&cluster).rounds().unwrap().latest;
+    assert_eq!(fail(&mut cluster, manual, &[1]), 2);
+    assert_eq!([run(&mut cluster, &[]), run(&mut cluster, &[1])], [0, 2], "a failure after a success");
+}

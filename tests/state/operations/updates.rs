@@ -18,7 +18,16 @@ pub(super) fn update_to(image: &str, rollback: bool) -> VmVerb {
 
 /// VM 1 runs the image `a` on beta, with the volume `data`.
 pub(super) fn serving(attributes: &str) -> Cluster {
-    let mut cluster = add_containers(four_nodes());
+    serving_in(four_nodes(), attributes)
+}
+
+/// Under newer rules, the serving node derives these warnings.
+fn storing_warnings(attributes: &str) -> Cluster {
+    serving_in(four_nodes_storing_warnings(), attributes)
+}
+
+fn serving_in(nodes: Cluster, attributes: &str) -> Cluster {
+    let mut cluster = add_containers(nodes);
     run_on_beta(&mut cluster, with(&format!("image=a disk=8M {attributes}")));
     create(&mut cluster, "data").unwrap();
     assert!(run(&mut cluster, 1, attach("data")));
@@ -89,7 +98,7 @@ fn it_is_done_only_when_the_check_passes() {
 
 #[test]
 fn it_needs_the_vms_of_after() {
-    let mut cluster = serving("");
+    let mut cluster = storing_warnings("");
     cluster.submit_ok(user("root"), Command::VmNew { name: Some("db".into()), spec: with(""), key: None });
     cluster.submit_ok(user("root"), services::set(1, changes("after=db")));
     let (code, message) = cluster.submit_err(user("root"), verb(1, update_to("b", true)));
@@ -105,7 +114,7 @@ fn it_needs_the_vms_of_after() {
 
 #[test]
 fn it_warns_of_the_other_changes_that_it_applies() {
-    let mut cluster = serving("check=tcp:80 file=/a:640:app:=old");
+    let mut cluster = storing_warnings("check=tcp:80 file=/a:640:app:=old");
     let id = call(&mut cluster, VmVerb::Set { name: None, changes: changes("file=/a:=new") });
     assert!(warnings(&cluster, id).contains("file=/a:640:app of"), "{}", warnings(&cluster, id));
     let id = call(&mut cluster, update_to("b", true));
@@ -114,7 +123,7 @@ fn it_warns_of_the_other_changes_that_it_applies() {
 
 #[test]
 fn without_a_check_it_warns_and_with_nothing_newer_it_does_nothing() {
-    let mut cluster = serving("");
+    let mut cluster = storing_warnings("");
     let version = cluster.expect_vm(1).version;
     let nothing = call(&mut cluster, VmVerb::Update { image: None, rollback: true });
     assert_eq!((cluster.state.answer_to_call(nothing), cluster.expect_vm(1).version), (Some(Ok(())), version));
@@ -152,7 +161,7 @@ fn a_failure_names_the_way_back_which_starts_the_old_version() {
 
 #[test]
 fn a_second_update_does_not_hide_that_the_first_has_failed() {
-    let mut cluster = serving("check=tcp:80");
+    let mut cluster = storing_warnings("check=tcp:80");
     call(&mut cluster, update_to("b", false));
     serve(&mut cluster);
     check(&mut cluster, HealthState::Unhealthy);

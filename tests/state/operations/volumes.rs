@@ -244,7 +244,13 @@ fn plans_skip_a_disposable_fork_unless_it_has_a_lasting_volume() {
     assert!(run(&mut cluster, 1, fork(true)) && run(&mut cluster, 1, fork(false)));
     let plan = cluster.state.plans.named("all").unwrap().clone();
     let saved = |cluster: &Cluster| [1, 2, 3].map(|vm| plan.selects(&cluster.state, cluster.expect_vm(vm)));
+    assert_eq!(saved(&cluster), [true; 3], "no fork will expire");
+    let expire = |ms| VmVerb::Set { name: None, changes: SpecChanges { expires_ms: Some(ms), ..Default::default() } };
+    assert!(run(&mut cluster, 2, expire(60_000)) && run(&mut cluster, 3, expire(60_000)));
     assert_eq!(saved(&cluster), [true, false, true]);
+    let mut kept = cluster.clone();
+    assert!(run(&mut kept, 2, expire(0)));
+    assert_eq!(saved(&kept), [true; 3]);
     tell_volume(&mut cluster, "a-2", protect(true)).unwrap();
     assert_eq!(saved(&cluster), [true; 3]);
 }
@@ -306,4 +312,31 @@ fn the_snapshot_of_a_deleted_plan_outlasts_a_migration() {
     assert_eq!(cluster.expect_vm(1).operations.disk_job(), None);
     target_reports(&mut cluster, 1, RECEIVED);
     assert!(matches!(cluster.expect_vm(1).operations.disk_job(), Some(DiskJob::Remove(_))));
+}
+
+#[test]
+fn a_failed_write_stays_recorded_until_the_next_one() {
+    let mut cluster = forkable();
+    create(&mut cluster, "b").unwrap();
+    assert!(run(&mut cluster, 1, VmVerb::Kill) && run(&mut cluster, 1, VmVerb::RemoveSnapshot { name: "warm".into() }));
+    let written = volume(&cluster, "b");
+    report_volume(&mut cluster, &written, VolumeReport::Writing).unwrap();
+    let work = volume(&cluster, "b").work.unwrap().id;
+    report_volume(&mut cluster, &written, VolumeReport::Failed { work, reason: "truncated".to_owned() }).unwrap();
+    report_write(&mut cluster, 1, DiskWriteStatus::Writing);
+    node_report(&mut cluster, 1, VmReport::DiskWrite(DiskWrite::failed("truncated"))).unwrap();
+
+    // The merge of a snapshot clears the volume's `error`.
+    let named = VmVerb::Snapshot { name: Some("s".to_owned()), origin: SnapshotOrigin::User };
+    for verb in [attach("b"), VmVerb::Start, named, VmVerb::RemoveSnapshot { name: "s".into() }, VmVerb::Kill] {
+        assert!(run(&mut cluster, 1, verb));
+    }
+    assert_eq!(cluster.expect_vm(1).operations.failed_write(), Some("truncated"));
+    let written = volume(&cluster, "b");
+    assert_eq!((written.failed_write.as_deref(), &written.error), (Some("truncated"), &None));
+
+    report_volume(&mut cluster, &written, VolumeReport::Writing).unwrap();
+    settle(&mut cluster);
+    report_write(&mut cluster, 1, DiskWriteStatus::Writing);
+    assert_eq!((cluster.expect_vm(1).operations.failed_write(), volume(&cluster, "b").failed_write), (None, None));
 }

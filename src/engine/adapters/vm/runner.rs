@@ -68,9 +68,10 @@ pub fn run(command: &[OsString], purpose: Purpose) -> ExitCode {
 type RunnerExit = (VmExitReport, u8);
 
 /// `stop_request` means that the command was told to stop.
-fn exit_report(GuestExit { reason: how, out_of_memory, usage, .. }: GuestExit, stop_request: bool) -> RunnerExit {
+fn exit_report(exit: GuestExit, stop_request: bool) -> RunnerExit {
+    let GuestExit { reason: how, out_of_memory, usage, leftover_processes, oom_kills, .. } = exit;
     let usage = usage.map(|usage| (usage.cpu_ms, usage.memory_peak_bytes));
-    let base = VmExitReport { out_of_memory, usage, ..VmExitReport::default() };
+    let base = VmExitReport { out_of_memory, usage, leftover_processes, oom_kills, ..VmExitReport::default() };
     let unforced_exit = |how| Some(how).filter(|_| !stop_request);
     match how {
         GuestExitReason::Code(code) => {

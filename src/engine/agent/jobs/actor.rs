@@ -312,6 +312,9 @@ impl JobActor {
             // A previous run cancelled it, because it did not confirm its start in time.
             return JobReport::Lost { message: "its node killed it, not knowing whether it had started".to_owned() };
         }
+        if !self.shared.engine.state().rules().counts_killed_processes() {
+            return exit_report(AttemptExit { leftover_processes: 0, oom_kills: 0, ..exit });
+        }
         exit_report(exit)
     }
 
@@ -403,6 +406,8 @@ fn exit_report(exit: AttemptExit) -> JobReport {
             out_bytes: exit.out_bytes,
             err_bytes: exit.err_bytes,
             files_lost: lost_files_message(&exit.files_lost),
+            leftover_processes: exit.leftover_processes,
+            oom_kills: exit.oom_kills,
         },
     }
 }

@@ -1,6 +1,6 @@
 //! An event as one sentence for people, such as `lab: Backup plan nightly could not make a backup: the disk is full.`
 
-use blixard_engine_state::hook::{Content, Hook};
+use blixard_engine_state::hook::{Content, Hook, HookBlock};
 use blixard_engine_state::{State, Subject};
 use std::fmt;
 
@@ -21,14 +21,28 @@ impl Sentence {
             Content::Event { event, name, .. } => subject(&event.subject, name.as_deref()),
             Content::Gap(_) | Content::Test => subject(&Subject::Hook(hook.id), hook.name.as_deref()),
         };
+        let cluster = state.cluster().unwrap_or_default();
+        if let (Content::Test, Some(block)) = (content, state.hook_block(hook)) {
+            return Sentence::of_blocked_test(format!("{cluster}: {subject}"), block);
+        }
         let event = content.event_type().event;
         let mut detail = detail(event, &content.description_for(state, &hook.owner));
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        let headline = format!("{}: {subject} {}", state.cluster().unwrap_or_default(), predicate(event));
+        let headline = format!("{cluster}: {subject} {}", predicate(event));
         let is_alarm = event.ends_with("failed")
             || matches!(event, "lost" | "dead" | "unhealthy" | "trouble" | "damaged" | "backup-overdue" | "timed-out")
             || event == "file-system-full";
         Sentence { headline, detail, is_alarm }
+    }
+
+    /// A test message passes where events do not, so it must not say that the hook works.
+    fn of_blocked_test(hook: String, block: HookBlock) -> Sentence {
+        let (predicate, cause) = match block {
+            HookBlock::OwnerDisabled => ("delivers this test, but no events", "its owner is disabled"),
+            HookBlock::OwnerConfined => ("delivers only the events of some VMs", "its owner is confined to them"),
+        };
+        let detail = format!("{cause}; an admin can give it to another user with 'set owner='");
+        Sentence { headline: format!("{hook} {predicate}"), detail, is_alarm: true }
     }
 }
 

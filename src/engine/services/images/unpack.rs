@@ -179,8 +179,12 @@ impl Layer<'_> {
                 }
                 other => invalid(other),
             })?;
-        let info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
-        let container = (self.store.engine.state().rules().has_container_services()).then(|| Arc::new(info));
+        let mut info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
+        let rules = self.store.engine.state().rules();
+        if !rules.records_evidence_for_warnings() {
+            info.dir.clear();
+        }
+        let container = rules.has_container_services().then(|| Arc::new(info));
         let blob =
             stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await?;
         Ok(Unpacked { virtual_bytes: blob.size_bytes, blob, format: DiskFormat::Oci, container })

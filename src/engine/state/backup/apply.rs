@@ -1,5 +1,6 @@
 //! The verbs of backup plans, and the reports about their runs.
 
+use super::repeats::{is_repeating, is_repeating_for};
 use super::{
     BackupRecord, OffsiteCopy, Plan, PlanChanges, PlanEvent, PlanSpec, RecoveryPoint, Round, Run, Task, TaskState,
     record_of,
@@ -303,6 +304,9 @@ fn saved(tx: &mut Transaction<'_>, plan: &mut Plan, id: VmId, round: Round, erro
         rounds.final_saves.retain(|(vm, wanted)| *vm != id || wanted.id > round.id);
     }
     tx.update_vm(id, |tx, vm| {
+        if error.is_some() && is_repeating_for(tx.state, plan, vm) {
+            tx.cx.repeated_failures.insert((Subject::Vm(id), PlanEvent::BackupFailed));
+        }
         record(tx, vm, plan, round, error);
         match error {
             Some(error) => VmTransition::Changed(PlanEvent::BackupFailed.with(error)),
@@ -354,9 +358,13 @@ fn is_routine_run(tx: &Transaction<'_>, task: &TaskState) -> bool {
 
 fn end(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, error: Option<&str>) {
     let is_routine = error.is_none() && is_routine_run(tx, plan.task(task));
+    let is_repeat = error.is_some() && is_repeating(tx.state, plan, task);
     let state = plan.task_mut(task);
     let Some(run) = state.run.take() else { return };
     state.error = error.map(|error| truncate_message(error, ERROR_BYTES_MAX));
+    if tx.rules().limits_repeated_failures() {
+        state.last_failure_ms = error.map(|_| tx.cx.now.millis());
+    }
     if error.is_none() {
         state.last_success_ms = Some(tx.cx.now.millis());
     }
@@ -370,6 +378,9 @@ fn end(tx: &mut Transaction<'_>, plan: &mut Plan, task: Task, error: Option<&str
         (Task::Verify, None) => PlanEvent::VerifyDone,
         (Task::Verify, Some(_)) => PlanEvent::VerifyFailed,
     };
+    if is_repeat {
+        tx.cx.repeated_failures.insert((Subject::Plan(plan.name.clone()), event));
+    }
     emit_step(tx, plan, event.with(error.unwrap_or_default()), is_routine);
 }
 
@@ -408,7 +419,9 @@ fn forget_vms(tx: &mut Transaction<'_>, plan: PlanId, has_left: impl Fn(&Transac
             || vm.volume.snapshots.iter().any(|one| one.base_of == Some(plan))
     };
     for id in tx.state.vms.ids_where(|vm| is_known(vm) && has_left(tx, vm)) {
-        tx.update_vm(id, |_, vm| {
+        tx.update_vm(id, |tx, vm| {
+            let was_saved = record_of(vm, plan).is_some_and(|record| record.last_success_ms.is_some());
+            vm.recovery.has_left_plan |= was_saved && tx.rules().records_evidence_for_warnings();
             vm.recovery.backups.retain(|record| record.plan != plan);
             vm.volume.release_bases(|base| base.base_of == Some(plan));
             VmTransition::Observed

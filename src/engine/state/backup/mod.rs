@@ -11,6 +11,7 @@
 pub(crate) mod apply;
 mod exposure;
 pub(crate) mod owners;
+pub(crate) mod repeats;
 mod rounds;
 mod spec;
 
@@ -22,7 +23,7 @@ pub use spec::{PlanChanges, PlanSpec};
 use crate::attr_table::Heir;
 use crate::schedule::{Recurrence, next_in_interval, parse_every};
 use crate::support::keyword_enum::words;
-use crate::{ActualState, NamedVolume, PlanId, RecoveryState, State, Vm, VmSpec};
+use crate::{ActualState, Guest, NamedVolume, PlanId, RecoveryState, State, Vm, VmSpec};
 use blixard_text::{Message, Refusal, attrs::shown, message};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -104,6 +105,9 @@ pub struct TaskState {
     pub last_success_ms: Option<u64>,
     /// Why the last run has failed.
     pub error: Option<Arc<str>>,
+    /// When the last run has failed, in cluster time. None after a success.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub last_failure_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -238,8 +242,8 @@ impl Plan {
             return true;
         }
         let is_in_scope = self.selects_all() || vm.spec.tags.iter().any(|tag| lists(&self.spec.tag, tag));
-        if vm.spec.expires_volumes() {
-            // It is disposable, and has inherited its tags. But a volume that outlives it is saved only with it.
+        if state.is_disposable(vm) {
+            // It has inherited its tags. But a volume that outlives it is saved only with it.
             let mut lasting = state.volumes.attached_to(vm).filter(|volume| !volume.expires_with(vm));
             return is_in_scope && lasting.any(|volume| !volume.settings.skips_backups);
         }
@@ -276,6 +280,17 @@ impl Plan {
             check("volumes", &self.spec.volumes, &is_saved),
         ]
         .concat()
+    }
+}
+
+impl State {
+    /// True for a VM with `expire-volumes=yes` that the cluster will delete by itself. Plans skip it by default.
+    pub fn is_disposable(&self, vm: &Vm) -> bool {
+        if !vm.spec.expires_volumes() {
+            return false;
+        }
+        let ends_with_parent = self.families.parent(Guest::Vm(vm.id)).is_some() && !vm.spec.is_protected();
+        vm.expires_at_ms.is_some() || ends_with_parent || !self.rules().saves_vms_without_expiry()
     }
 }
 

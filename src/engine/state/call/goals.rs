@@ -3,21 +3,19 @@
 //! They follow from what the verb asks for, and not from what it has changed. A verb that repeats another caller's
 //! changes nothing, but must wait for the same work.
 
-use super::{Call, Goal, NewFork, Note, VmGoal};
+use super::{Call, Goal, NewFork, Note, VmGoal, stored_warnings};
 use crate::hostdev::HostdevVerb;
-use crate::operation::update;
 use crate::recovery::{Outcome, RecoveryRequest};
 use crate::vm::device::{DeviceVerb, Plug};
-use crate::vm::pending::needs_restart_for;
 use crate::{
-    ActualState, Command, DiskJob, HealthState, NamedVolume, NodeId, NodeVerb, OperationId, OperationKind, PlanVerb,
-    Reply, SpecChanges, State, Vm, VmId, VmSpec, VmVerb, VolumeVerb,
+    ActualState, Command, DiskJob, NamedVolume, NodeId, NodeVerb, OperationId, OperationKind, PlanVerb, Reply,
+    SpecChanges, State, Vm, VmId, VmVerb, VolumeVerb,
 };
 use blixard_text::Refusal;
 use blixard_util::mutants::{Mutant, injected};
 
 /// Adds the goals of a command that has just been accepted.
-pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Reply) {
+pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Reply, stores_warnings: bool) {
     if let Some(vm) = vm_to_configure(state, command) {
         call.expect(Goal::Vm(vm.id, VmGoal::DeviceSettings));
     }
@@ -28,19 +26,19 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::Vm { vm, verb, conditions } => {
             // A deletion may be complete already.
             let Some(vm) = state.vms.get(*vm) else { return };
-            VmGoals { call, state, vm }.add_verb(verb);
+            VmGoals { call, state, vm, stores_warnings }.add_verb(verb);
             if let Reply::Created(id) = reply
                 && let Some(copy) = state.vms.get(VmId(*id))
             {
-                VmGoals { call, state, vm: copy }.add_copy(verb, conditions.key.is_some());
+                VmGoals { call, state, vm: copy, stores_warnings }.add_copy(verb, conditions.key.is_some());
             }
         }
         Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
         Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
         Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
         Command::Recover { node, request } => add_recoveries(call, state, *node, request),
-        Command::Hostdev { name, verb: HostdevVerb::Set { .. } } => {
-            state.vms.wanting(name).filter_map(|vm| state.unlisted_owner(vm, name)).for_each(|text| call.warn(text));
+        Command::Hostdev { name, verb: HostdevVerb::Set { .. } } if stores_warnings => {
+            stored_warnings::holders_without_right(state, name).into_iter().for_each(|text| call.warn(text));
         }
         Command::Plan { name, verb: PlanVerb::Start(task) } => {
             if let Ok(plan) = state.plans.named(name) {
@@ -54,7 +52,7 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
 fn add_recoveries(call: &mut Call, state: &State, node: NodeId, request: &RecoveryRequest) {
     for vm in state.stranded_on(node).into_iter().filter(|vm| request.selects(vm)) {
         if vm.operations.has(OperationKind::Recover) {
-            VmGoals { call, state, vm }.await_operation(OperationKind::Recover);
+            VmGoals { call, state, vm, stores_warnings: false }.await_operation(OperationKind::Recover);
         } else if let Some(Outcome::Failed(reason)) = vm.recovery.record.as_ref().map(|record| &record.outcome) {
             let message = format!("{} cannot be recovered: {reason}", vm.display_name());
             // Only the first failure is the call's outcome.
@@ -99,6 +97,8 @@ struct VmGoals<'a> {
     state: &'a State,
     /// After the verb.
     vm: &'a Vm,
+    /// Otherwise the serving node derives them.
+    stores_warnings: bool,
 }
 
 impl VmGoals<'_> {
@@ -127,13 +127,10 @@ impl VmGoals<'_> {
                 if let Some(snapshot) = vm.volume.snapshots.last() {
                     self.call.note(Note::Created(format!("vms/{}/snapshots/{}", vm.id, snapshot.name).into()));
                 }
-                for name in vm.hostdevs() {
-                    self.call
-                        .warn(format!("a disk that hostdev {name} gives to {} is not in the snapshot", vm.label()));
-                }
+                self.store_warnings(|| stored_warnings::unsaved_hostdevs(vm));
                 self.await_operation(OperationKind::Snapshot);
             }
-            VmVerb::Revert { .. } => self.await_operation(OperationKind::Revert),
+            VmVerb::Revert { .. } => self.add_revert(),
             VmVerb::RemoveSnapshot { name } => self.add_removal(name),
             VmVerb::CloneCurrent { .. } => {
                 if let Some(DiskJob::Take(snapshot)) = vm.operations.disk_job() {
@@ -169,7 +166,9 @@ impl VmGoals<'_> {
         for volume in vm.devices.plugs.iter().filter_map(Plug::volume) {
             self.expect(VmGoal::VolumeReady(volume));
         }
-        self.warn_of_other_image(verb);
+        if self.state.rules().warns_of_images_of_clones() {
+            self.store_warnings(|| stored_warnings::copy_with_other_image(vm, verb));
+        }
         if matches!(verb, VmVerb::Fork { .. }) {
             self.expect(VmGoal::ForkReady);
             // A repetition with the key would name a fork that is gone.
@@ -179,27 +178,8 @@ impl VmGoals<'_> {
         }
     }
 
-    /// Another version of a service may convert the copy's data at its first start.
-    fn warn_of_other_image(&mut self, verb: &VmVerb) {
-        let vm = self.vm;
-        let Some(saved) = vm.boot.last_image() else { return };
-        if saved == vm.spec.image || !self.state.rules().warns_of_images_of_clones() {
-            return;
-        }
-        let other_way = match verb {
-            VmVerb::Clone { .. } => ", or clone with --with-image (with-image=yes)",
-            _ => "",
-        };
-        self.call.warn(format!(
-            "{} has image={}, but its data is from '{saved}'; to run that, set image={saved} before its first \
-             start{other_way}",
-            vm.label(),
-            vm.spec.image
-        ));
-    }
-
     fn add_set(&mut self, changes: &SpecChanges) {
-        let vm = self.vm;
+        let (state, vm) = (self.state, self.vm);
         if (changes.disk_bytes.is_some() || changes.added_disk_bytes.is_some())
             && let Some(bytes) = vm.disk_to_grow()
         {
@@ -212,49 +192,35 @@ impl VmGoals<'_> {
         if changes.hostdevs.is_some() || changes.edits_list("hostdev") {
             self.await_plugs(|plug| plug.hostdev().is_some());
         }
-        if changes.owner.is_some() {
-            let state = self.state;
-            vm.devices
-                .staying_hostdevs()
-                .filter_map(|name| state.unlisted_owner(vm, name))
-                .for_each(|text| self.call.warn(text));
-        }
         for mount in changes.service.mounts.iter().flatten() {
             self.await_plugs(|plug| plug.volume().is_some() && plug.name() == mount.volume);
-            if let Some(warning) = self.state.ambiguous_mount(vm, mount) {
-                self.call.warn(warning);
-            }
         }
         if changes.ssh_keys.is_some() || changes.edits_list("ssh-key") {
             self.expect(VmGoal::SshKeys);
         }
-        if let Some(pending) = needs_restart_for(vm, self.state.rules()) {
-            self.call.warn(format!("{} needs a restart for {pending}", vm.label()));
+        self.store_warnings(|| stored_warnings::hostdevs_of_new_owner(state, vm, changes));
+        self.store_warnings(|| stored_warnings::ambiguous_mounts(state, vm, changes));
+        self.store_warnings(|| stored_warnings::needs_restart(state, vm));
+    }
+
+    fn add_revert(&mut self) {
+        // The caller has been told of the safety snapshot, and must learn if the node cannot take it.
+        if self.state.safety_snapshot(self.vm).is_some()
+            && let Some(id) = self.vm.operations.get(OperationKind::Snapshot).and_then(|taking| taking.id)
+        {
+            self.expect(VmGoal::SafetySnapshot(id));
         }
+        self.await_operation(OperationKind::Revert);
     }
 
     fn add_update(&mut self) {
-        let vm = self.vm;
-        let label = vm.label();
+        let (state, vm) = (self.state, self.vm);
         if vm.operations.has(OperationKind::Update) {
-            if vm.spec.checks.is_empty() {
-                self.call
-                    .warn(format!("{label} has no check=, so the update only knows whether its process keeps running"));
-            }
-            let running = VmSpec { image: vm.spec.image.clone(), ..vm.effective_spec().clone() };
-            if let Some(pending) = running.pending_changes(&vm.spec, self.state.rules()) {
-                self.call.warn(format!("the update of {label} also applies {pending}, which a rollback keeps"));
-            }
+            self.store_warnings(|| stored_warnings::unchecked_update(vm));
+            self.store_warnings(|| stored_warnings::update_with_settings(state, vm));
             self.await_operation(OperationKind::Update);
-        } else if let Some(failure) = &vm.operations.last.update_failure
-            && let Some(snapshot) = update::fallback(vm)
-            && vm.health() != Some(HealthState::Healthy)
-        {
-            self.call.warn(format!(
-                "{label} has nothing newer, but its last update has failed: {}; to go back, revert it to snapshot {} \
-                 with its image",
-                failure.reason, snapshot.name
-            ));
+        } else {
+            self.store_warnings(|| stored_warnings::failed_update(vm));
         }
     }
 
@@ -307,10 +273,8 @@ impl VmGoals<'_> {
                 self.await_plugs(|plug| plug.volume() == Some(volume.id));
                 if matches!(verb, DeviceVerb::Attach { .. }) {
                     self.expect(VmGoal::VolumeReady(volume.id));
-                    if let Some(warning) =
-                        volume.unsaved_warning().filter(|_| self.state.rules().describes_kept_disks())
-                    {
-                        self.call.warn(warning);
+                    if self.state.rules().describes_kept_disks() {
+                        self.store_warnings(|| volume.unsaved_warning());
                     }
                 }
             }
@@ -340,6 +304,12 @@ impl VmGoals<'_> {
         let id = self.vm.operations.get(kind)?.id?;
         self.call.note(Note::Operation(id));
         Some(id)
+    }
+
+    fn store_warnings<T: IntoIterator<Item = String>>(&mut self, texts: impl FnOnce() -> T) {
+        if self.stores_warnings {
+            texts().into_iter().for_each(|text| self.call.warn(text));
+        }
     }
 
     fn expect(&mut self, goal: VmGoal) {

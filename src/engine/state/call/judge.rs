@@ -56,6 +56,7 @@ impl Judge<'_> {
         match goal {
             VmGoal::Running { generation } => running(vm, *generation),
             VmGoal::Paused => paused(vm),
+            VmGoal::SafetySnapshot(id) => Ok(self.safety_snapshot(vm, *id)),
             VmGoal::Stopped { generation, earlier_error } => Ok(stopped(vm, *generation, earlier_error.as_deref())),
             VmGoal::Suspended { .. } if vm.is_suspending() => Ok(Progress::Pending),
             VmGoal::Suspended { .. } if !vm.power.has_suspended_memory() => overtaken(vm, "stopped without its memory"),
@@ -114,6 +115,18 @@ impl Judge<'_> {
         }
         let restarts = record.kind == OperationKind::Revert && vm.power.is_active();
         Ok(Progress::Next(vm.id, if restarts { VmGoal::Restarted } else { VmGoal::Quiet }))
+    }
+
+    fn safety_snapshot(&self, vm: &Vm, id: OperationId) -> Progress {
+        let Some(record) = self.state.operations.get(id) else { return Progress::Reached };
+        match (&record.ended, &record.error) {
+            (None, _) => Progress::Pending,
+            (Some(_), None) => Progress::Reached,
+            (Some(_), Some(error)) => {
+                let warning = format!("the snapshot before the revert of {} has failed: {error}", vm.label());
+                Progress::ReachedWithWarnings(vec![warning])
+            }
+        }
     }
 
     fn plugged(&self, vm: &Vm, requested: &Plug) -> Verdict {

@@ -7,10 +7,10 @@
 pub(crate) mod deferred;
 mod goals;
 mod judge;
-mod losses;
 pub(crate) mod run;
 mod settle;
 mod stall;
+pub mod stored_warnings;
 mod table;
 mod wake;
 
@@ -105,6 +105,8 @@ enum VmGoal {
     Quiet,
     /// The call's deferred verbs have run, and added their own goals.
     Deferred,
+    /// The snapshot before a revert has been tried. The revert goes on even if it fails.
+    SafetySnapshot(OperationId),
 }
 
 /// The object whose changes decide a goal. VMs come last, because only their changes are tracked.

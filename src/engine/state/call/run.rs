@@ -2,7 +2,7 @@
 
 use super::deferred::{Deferred, defer, not_flushed, queue, set_queue};
 use super::settle::{advance, settle_calls};
-use super::{Call, Goal, Note, VmGoal, forgotten, goals, losses, wake};
+use super::{Call, Goal, Note, VmGoal, forgotten, goals, stored_warnings, wake};
 use crate::transaction::Transaction;
 use crate::vm::sleep;
 use crate::volume::named::settle::settle_volumes;
@@ -20,9 +20,10 @@ impl Call {
         command: &Command,
         dispatch: Dispatch,
     ) -> Result<Reply, Refusal> {
+        let stores_warnings = !tx.rules().derives_call_warnings();
         let Command::Vm { vm: id, verb, conditions } = command else {
             let reply = dispatch(tx, command)?;
-            self.follow(tx, command, &reply);
+            self.follow(tx, command, &reply, stores_warnings);
             return Ok(reply);
         };
         let vm = tx.state.vms.get(*id).cloned();
@@ -40,13 +41,13 @@ impl Call {
             }
             _ => dispatch(tx, command)?,
         };
-        if let Some(before) = &vm {
-            losses::warn_of_losses(self, tx.state, before, verb);
+        if stores_warnings && let Some(before) = &vm {
+            stored_warnings::warn_of_losses(self, tx.state, before, verb);
         }
         if own_verbs(tx) > deferred_before && !matches!(verb, VmVerb::ForceDelete { .. }) {
             self.expect(Goal::Vm(*id, VmGoal::Deferred));
         } else {
-            self.follow(tx, command, &reply);
+            self.follow(tx, command, &reply, stores_warnings);
         }
         Ok(reply)
     }
@@ -74,7 +75,7 @@ impl Call {
         tx.state.calls.add(id, self);
     }
 
-    fn follow(&mut self, tx: &mut Transaction<'_>, command: &Command, reply: &Reply) {
+    fn follow(&mut self, tx: &mut Transaction<'_>, command: &Command, reply: &Reply, stores_warnings: bool) {
         // The same settings may have failed before, so the node applies them again.
         if let Some(vm) = goals::vm_to_configure(tx.state, command)
             && vm.power.run.device_round.is_none()
@@ -91,7 +92,7 @@ impl Call {
             }
         }
         settle_volumes(tx);
-        goals::add(self, tx.state, command, reply);
+        goals::add(self, tx.state, command, reply, stores_warnings);
     }
 }
 
@@ -142,8 +143,10 @@ fn run_deferred(outer: &mut Transaction<'_>, vm: &Vm, deferred: &Deferred, dispa
     }
     let Some(id) = deferred.call else { return };
     let Some(mut call) = tx.state.calls.unfinished(id) else { return };
+    // The serving node has replied long before this verb ran.
+    let stores_warnings = true;
     match outcome {
-        Ok(reply) => call.follow(tx, &command, &reply),
+        Ok(reply) => call.follow(tx, &command, &reply, stores_warnings),
         Err(refusal) => call.fail(refusal),
     }
     if matches!(deferred.verb, VmVerb::Stop { .. }) && vm.power.has_suspended_memory() {

@@ -33,6 +33,11 @@ impl Calls {
         self.waiting_for(Watched::Vm(vm)).next().is_some()
     }
 
+    /// True while a verb waits for the VM to wake or to stop.
+    pub fn has_deferred_verb(&self, vm: VmId) -> bool {
+        self.deferred.contains_key(&vm)
+    }
+
     /// A copy of a call that has work left.
     pub(super) fn unfinished(&self, id: CallId) -> Option<Call> {
         self.get(id).filter(|call| !call.goals.is_empty()).cloned()

@@ -486,6 +486,12 @@ pub enum Command {
     },
     /// The submitting node's host is shutting down, and its VMs with `ha=restore` are to be saved as they power off.
     NodeShuttingDown,
+    /// Accepts the risk with this name or takes that back, for one object or without one for the whole cluster.
+    Risk {
+        name: String,
+        subject: Option<crate::Subject>,
+        is_accepted: bool,
+    },
 }
 
 impl Command {

@@ -8,10 +8,10 @@ use crate::hook::HookVerb;
 use crate::image::ImportReport;
 use crate::node::platform::Feature;
 use crate::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SHARING,
-    RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_RISKS,
+    RULES_SHARING, RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
-use crate::{Declaration, JobVerb, ObjectKind, TokenVerb};
+use crate::{Declaration, JobReport, JobVerb, KeyVerb, ObjectKind, TokenVerb};
 use blixard_util::added;
 
 impl Command {
@@ -20,6 +20,17 @@ impl Command {
     pub fn since(&self) -> u8 {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
+            Command::Risk { .. }
+            | Command::ClusterKey { verb: KeyVerb::Exported { .. } }
+            | Command::Hook { verb: HookVerb::SetOwner { .. }, .. } => RULES_RISKS,
+            Command::JobReport { report: JobReport::Ended { exit }, .. } if exit.has_counts() => RULES_RISKS,
+            Command::RecallJob(job) if job.exit.as_ref().is_some_and(|exit| exit.has_counts()) => RULES_RISKS,
+            Command::RecallJob(job) if job.runs.as_ref().is_some_and(|runs| runs.failed_runs > 0) => RULES_RISKS,
+            Command::ImageReport { report: ImportReport::Ready { container: Some(info), .. }, .. }
+                if !info.dir.is_empty() =>
+            {
+                RULES_RISKS
+            }
             Command::Call | Command::Recover { .. } | Command::RecoveryReport { .. } => RULES_CALLS,
             Command::VolumeReport { report: crate::VolumeReport::Kept { .. }, .. } => RULES_CALLS,
             Command::Hostdev { .. }

@@ -51,6 +51,10 @@ impl fmt::Display for Command {
             }
             Command::NodeDown => f.write_str("node down"),
             Command::NodeShuttingDown => f.write_str("node shutting-down"),
+            Command::Risk { name, subject, is_accepted } => {
+                write!(f, "risks {} name={}", if *is_accepted { "accept" } else { "unaccept" }, quote(name))?;
+                quoted_attr(f, "subject", subject.as_ref().map(ToString::to_string).as_deref())
+            }
             Command::VmNew { name, spec, key } => {
                 f.write_str("vms/new")?;
                 quoted_attr(f, "name", name.as_deref())?;

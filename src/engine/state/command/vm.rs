@@ -1,8 +1,8 @@
 //! The verbs and reports of VMs. Their order and serde names are part of the stored format, as for commands.
 
 use crate::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_SNAPSHOTS, RULES_SWEEPS,
-    RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_RISKS, RULES_SNAPSHOTS,
+    RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::vm::device::{DeviceChange, DeviceVerb};
 use crate::{
@@ -160,6 +160,7 @@ impl VmVerb {
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Update { .. } | VmVerb::Snapshot { origin: SnapshotOrigin::Update, .. } => RULES_SWEEPS,
+            VmVerb::Snapshot { origin: SnapshotOrigin::Revert, .. } => RULES_RISKS,
             VmVerb::UndoRecovery { .. } => RULES_SWEEPS,
             VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
             VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } | VmVerb::Revert { with_image: true, .. } => {

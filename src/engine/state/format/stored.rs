@@ -108,6 +108,8 @@ pub(crate) struct StoredState {
     pub(crate) default_quota: crate::Quota,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     uploads: crate::Uploads,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    accepted_risks: crate::accepted_risks::AcceptedRisks,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -161,6 +163,7 @@ impl From<StoredState> for State {
             routes: stored.routes,
             secrets: stored.secrets,
             uploads: stored.uploads,
+            accepted_risks: stored.accepted_risks,
             hooks: stored.hooks,
             sets: stored.sets,
             volumes: stored.volumes,
@@ -193,6 +196,7 @@ impl From<State> for StoredState {
             routes: state.routes,
             secrets: state.secrets,
             uploads: state.uploads,
+            accepted_risks: state.accepted_risks,
             hooks: state.hooks,
             sets: state.sets,
             volumes: state.volumes,

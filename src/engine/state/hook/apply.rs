@@ -34,7 +34,7 @@ pub(crate) fn declare_hook(
     };
     if owner.is_some_and(|owner| *owner != *hook.owner) {
         return Err(Refusal::invalid(format!(
-            "invalid owner=: hook '{name}' belongs to '{}'; delete it first",
+            "invalid owner=: hook '{name}' belongs to '{}'; an admin can change that with 'set owner='",
             hook.owner
         )));
     }
@@ -119,6 +119,10 @@ pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -
             hook.spec = Arc::new(spec);
             Some(EventKind::Set)
         }
+        HookVerb::SetOwner { owner, changes } => {
+            set_owner(tx, &mut hook, owner, changes)?;
+            Some(EventKind::Set)
+        }
         HookVerb::Test => {
             spool_test(tx, &mut hook)?;
             None
@@ -161,6 +165,35 @@ pub(crate) fn hook_verb(tx: &mut Transaction<'_>, id: HookId, verb: &HookVerb) -
     }
     store(tx, hook, event);
     Ok(Reply::Done)
+}
+
+fn set_owner(tx: &Transaction<'_>, hook: &mut Hook, owner: &str, changes: &HookChanges) -> Result<(), Refusal> {
+    tx.check_permission(AccessTarget::Cluster, Permission::Administer, "owner=")?;
+    tx.state.users.existing(owner)?;
+    // The backlog may have events that a confined user must not see.
+    if !tx.state.may(owner, AccessTarget::Cluster, Permission::Create) {
+        return Err(Refusal::invalid(format!(
+            "invalid owner={owner}: that user cannot have hooks; name an enabled, unconfined operator or admin"
+        )));
+    }
+    let others = tx.state.hooks.iter().filter(|other| other.id != hook.id && &*other.owner == owner);
+    if others.count() >= OWNER_HOOKS_MAX {
+        return Err(Refusal::no_space(format!(
+            "no capacity: user '{owner}' has the limit of {OWNER_HOOKS_MAX} hooks; delete some"
+        )));
+    }
+    let spec = changed_spec(tx, owner, &hook.spec, changes)?;
+    // Its messages would wait for ever, because they are never sent unsigned.
+    if let Some(secret) = &spec.secret
+        && tx.state.secret_for(owner, secret).is_err()
+    {
+        return Err(Refusal::invalid(format!(
+            "invalid owner={owner}: that user cannot use the hook's secret; add secret=none, or one of theirs"
+        )));
+    }
+    hook.owner = owner.into();
+    hook.spec = Arc::new(spec);
+    Ok(())
 }
 
 fn spool_test(tx: &mut Transaction<'_>, hook: &mut Hook) -> Result<(), Refusal> {

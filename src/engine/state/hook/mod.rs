@@ -22,8 +22,10 @@ pub(super) mod table;
 pub use message::{Content, Gap, Message};
 pub use spec::{HookChanges, HookFormat, HookSpec, MAILTO, TIMEOUT_MS_DEFAULT};
 pub use spool::{DEAD_MAX, DeadMessage, SPOOL_MAX, SPOOL_RESERVED, SPOOLS_MAX, Spool};
+pub use table::HookBlock;
 
 use super::HookId;
+use blixard_text::attrs::quote;
 use blixard_util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -57,6 +59,11 @@ impl Hook {
     /// The number of messages in the dead list.
     pub fn dead_count(&self) -> usize {
         self.spool.dead().len()
+    }
+
+    /// True if a delivery has failed, and none has ever succeeded. Its address is then probably wrong or forbidden.
+    pub fn has_only_failed(&self) -> bool {
+        self.failure.is_some() && self.spool.delivered() == 0
     }
 
     /// `active`, `failing` or `paused`.
@@ -114,6 +121,11 @@ pub enum HookVerb {
         failure: Failure,
         action: FailureAction,
     },
+    /// Like `Set`, and gives the hook to another user.
+    SetOwner {
+        owner: String,
+        changes: HookChanges,
+    },
 }
 
 impl HookVerb {
@@ -128,6 +140,7 @@ impl fmt::Display for HookVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             HookVerb::Set(changes) => write!(f, "set{changes}"),
+            HookVerb::SetOwner { owner, changes } => write!(f, "set owner={}{changes}", quote(owner)),
             HookVerb::Test => f.write_str("test"),
             HookVerb::Retry => f.write_str("retry"),
             HookVerb::Pause => f.write_str("pause"),

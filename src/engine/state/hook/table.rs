@@ -2,6 +2,8 @@
 
 use super::pattern::EventType;
 use super::{Content, Hook, Message};
+use crate::backup::repeats::is_repeated_failure;
+use crate::transaction::context::Context;
 use crate::{AccessTarget, Event, HookId, State, Subject};
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -58,8 +60,27 @@ impl Hooks {
     }
 }
 
+/// Why a hook does not get the events that match its patterns. It still gets test messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HookBlock {
+    /// It gets none.
+    OwnerDisabled,
+    /// It gets only those of the VMs in its owner's `within=`.
+    OwnerConfined,
+}
+
+impl State {
+    pub fn hook_block(&self, hook: &Hook) -> Option<HookBlock> {
+        if self.users.is_locked_out(&hook.owner) {
+            return Some(HookBlock::OwnerDisabled);
+        }
+        self.users.confined_vms(&hook.owner).map(|_| HookBlock::OwnerConfined)
+    }
+}
+
 /// Appends the events of an entry to the spools of the hooks that want them.
-pub(crate) fn spool_events(state: &mut State, events: &[Event]) {
+pub(crate) fn spool_events(state: &mut State, cx: &Context) {
+    let events = cx.events();
     if state.hooks.is_empty() || events.is_empty() {
         return;
     }
@@ -67,7 +88,7 @@ pub(crate) fn spool_events(state: &mut State, events: &[Event]) {
     // The events of hooks are not sent, so that two failing hooks cannot feed each other.
     for event in events.iter().filter(|event| !matches!(event.subject, Subject::Hook(_))) {
         let receivers = receivers_of(state, event);
-        if receivers.is_empty() {
+        if receivers.is_empty() || is_repeated_failure(state, cx, event) {
             continue;
         }
         let content = Content::of(state, event);

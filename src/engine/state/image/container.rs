@@ -1,5 +1,6 @@
 //! What a container image says about itself, beyond what its disk has.
 
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 
 /// The conversion limits its size.
@@ -14,4 +15,7 @@ pub struct ContainerInfo {
     pub volumes: Vec<String>,
     /// The program of its `HEALTHCHECK`, with arguments. Empty if it has none.
     pub health_check: Vec<String>,
+    /// Its `WORKDIR`. Empty if it has none, or was imported under older rules.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub dir: String,
 }

@@ -57,9 +57,14 @@ fn on_run_finished(tx: &mut Transaction<'_>, ended: &Job) {
     let now_ms = tx.state.wall_ms();
     let Some(parent) = ended.run_of.and_then(|parent| tx.state.jobs.get(parent)).cloned() else { return };
     let Some(runs) = parent.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
+    let failed_runs = match ended.state {
+        JobState::Succeeded => 0,
+        JobState::Cancelled => runs.failed_runs,
+        _ => runs.failed_runs.saturating_add(tx.rules().records_evidence_for_warnings().into()),
+    };
     // Make the schedule due now; the next check determines whether a run was delayed.
     let next_ms = Some(runs.next_ms.map_or(now_ms, |next| next.min(now_ms)));
-    let runs = RunProgress { next_ms, ..RunProgress::clone(runs) };
+    let runs = RunProgress { next_ms, failed_runs, ..RunProgress::clone(runs) };
     apply_job_change(tx, Job { runs: Some(Arc::new(runs)), ..Job::clone(&parent) }, JobChange::Changed(EventKind::Set));
 }
 

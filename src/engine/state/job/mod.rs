@@ -160,6 +160,19 @@ pub struct JobExit {
     pub err_bytes: u64,
     /// Describes the files of its working directory that could not be saved, and why.
     pub files_lost: Option<Arc<str>>,
+    /// The processes that were still running when its command exited, and were killed then.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub leftover_processes: u32,
+    /// The processes that the kernel killed for exceeding the memory limit; 0 if unknown.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub oom_kills: u32,
+}
+
+impl JobExit {
+    /// Whether it counts any killed processes, which older rules do not store.
+    pub(crate) fn has_counts(&self) -> bool {
+        self.leftover_processes > 0 || self.oom_kills > 0
+    }
 }
 
 /// The progress of a recurring job's schedule.
@@ -178,6 +191,9 @@ pub struct RunProgress {
     /// the job's spec has them.
     #[serde(rename = "ask")]
     pub request: Arc<JobRequest>,
+    /// How many of its latest runs have failed in a row. A cancelled run does not count.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub failed_runs: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -51,6 +51,7 @@ pub(super) struct JobCounts {
     active_by_adapter: Counts<Arc<str>>,
     dead_by_queue: Counts<Arc<str>>,
     by_vm: Counts<VmId>,
+    schedules: OrdSet<JobId>,
     by_owner: UsageByOwner,
     /// In the order of [`JobState::ALL`]. An array, because every transition changes it.
     by_state: [usize; JobState::ALL.len()],
@@ -72,6 +73,8 @@ impl JobCounts {
         self.dead_by_queue.update(old.and_then(queue), new.and_then(queue));
         let vm = |job: &Job| job.spec.vm.filter(|_| job.is_active() || job.state == JobState::Ready);
         self.by_vm.update(old.and_then(vm), new.and_then(vm));
+        let schedule = |job: &Job| (job.runs.is_some() && !job.state.is_final()).then_some(job.id);
+        update_index(&mut self.schedules, old.and_then(schedule), new.and_then(schedule));
         self.by_owner.update(old.map(Job::charge), new.map(Job::charge));
         for (job, change) in [(old, -1), (new, 1)] {
             if let Some(count) = job.and_then(|job| self.by_state.get_mut(job.state as usize)) {
@@ -189,6 +192,11 @@ impl Jobs {
     /// The (cluster time, job) of every schedule's next check, earliest first.
     pub fn scheduled(&self) -> impl Iterator<Item = (u64, JobId)> {
         self.scheduled.iter().copied()
+    }
+
+    /// The recurring jobs that have not ended, in ID order. Unlike [`Jobs::scheduled`], also those that await a run.
+    pub fn schedules(&self) -> impl Iterator<Item = &Arc<Job>> {
+        self.counts.schedules.iter().filter_map(|id| self.get(*id))
     }
 
     /// The job with the earliest timer. Many may be due together, and one entry handles only some of them.

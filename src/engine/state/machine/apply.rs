@@ -58,9 +58,15 @@ impl State {
     /// Runs a command as if it were the next entry, to preview it on a copy of the state. After a refusal the copy
     /// must be discarded.
     pub fn rehearse(&mut self, node: NodeId, by: Principal, command: Command) -> Result<(), Refusal> {
+        self.rehearse_all(node, by, vec![command]).map(drop)
+    }
+
+    /// Like [`State::rehearse`], for the commands of one entry. Returns their replies.
+    pub fn rehearse_all(&mut self, node: NodeId, by: Principal, commands: Vec<Command>) -> Outcome {
+        check_command_count(commands.len())?;
         self.seq += 1;
-        let entry = Entry { id: EntryId { node, boot: 0, n: 0 }, at: self.now, by, commands: vec![command] };
-        run_entry(self, &entry).map(drop)
+        let entry = Entry { id: EntryId { node, boot: 0, n: 0 }, at: self.now, by, commands };
+        run_entry(self, &entry)?.outcome
     }
 
     /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
@@ -108,11 +114,7 @@ impl State {
                 "interrupted: the submitter gave up waiting for the entry; nothing was done",
             ));
         }
-        if entry.commands.len() > Entry::COMMANDS_MAX {
-            let (count, limit) = (entry.commands.len(), Entry::COMMANDS_MAX);
-            return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and the limit is {limit}")));
-        }
-        Ok(())
+        check_command_count(entry.commands.len())
     }
 
     fn advance_cluster_time(&mut self, now: HybridTime) {
@@ -120,6 +122,14 @@ impl State {
         self.now = self.now.max(now);
         self.idempotency_keys.expire(self.now, |id| self.jobs.is_unfinished(id));
     }
+}
+
+fn check_command_count(count: usize) -> Result<(), Refusal> {
+    let limit = Entry::COMMANDS_MAX;
+    if count > limit {
+        return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and the limit is {limit}")));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! The matches here have no wildcard arm, so a new command does not compile until it has a permission and a handler.
 
+use crate::accepted_risks::{forget_risks_of_removed, set_accepted};
 use crate::archive::emit::{archive_session, prune_history};
 use crate::backup::apply::plan_verb;
 use crate::call::{self, Call};
@@ -69,7 +70,7 @@ pub(crate) fn run_entry(state: &mut State, entry: &Entry) -> Result<Effects, Ref
     cx.rules = state.rules();
     let mut tx = Transaction { state, cx: &mut cx, by: &entry.by, jobs_changed: 0 };
     let replies = run_commands(&mut tx, &entry.commands)?;
-    spool_events(state, cx.events());
+    spool_events(state, &cx);
     let (events, archive) = cx.finish(&mut state.directories);
     Ok(Effects { outcome: Ok(replies), events, archive })
 }
@@ -102,6 +103,7 @@ fn run_commands(tx: &mut Transaction<'_>, commands: &[Command]) -> Result<Vec<Re
         }
     }
     leave_sets(tx);
+    forget_risks_of_removed(tx);
     if tx.state.jobs.stored_input_count() < stored_inputs {
         resume_drains(tx);
     }
@@ -226,6 +228,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         | Command::ImageSetUsers { .. }
         | Command::ImagePrune { .. }
         | Command::Declare(_)
+        | Command::Risk { .. }
         | Command::ImageSetSize { .. } => Ok(()),
         // They change nothing that a user can see, and the verb beside them is checked.
         Command::RecallJob(_) | Command::RecallMembers { .. } | Command::Call => Ok(()),
@@ -269,7 +272,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::Adapter { .. } => administer("adapters"),
         // The handler checks, because the right depends on the verb and the object.
         Command::Secret { .. } | Command::Hook { .. } | Command::Tofu { .. } => Ok(()),
-        Command::ClusterKey { verb: KeyVerb::Rotate } => administer("secrets/ctl"),
+        Command::ClusterKey { verb: KeyVerb::Rotate | KeyVerb::Exported { .. } } => administer("secrets/ctl"),
         Command::ClusterKey { verb: KeyVerb::Add { .. } | KeyVerb::Held { .. } } => tx.require_agent(),
         Command::NodeUp { .. }
         | Command::NodeDown
@@ -317,6 +320,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
         Command::Call => Err(Refusal::invalid("invalid entry: only its last command can make it a call")),
         Command::SettingsSet { changes } => set_settings(tx, changes.clone()),
         Command::Declare(declaration) => declare(tx, declaration),
+        Command::Risk { name, subject, is_accepted } => set_accepted(tx, name, subject.as_ref(), *is_accepted),
         Command::HistoryPrune { before_ms } => Ok(prune_history(tx.cx, *before_ms)),
 
         Command::VmNew { name, spec, .. } => create_vm(tx, name.as_deref(), spec, &tx.account()),

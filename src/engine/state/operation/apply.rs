@@ -6,8 +6,8 @@ use crate::support::keyword_enum::words;
 use crate::transaction::Transaction;
 use crate::volume::named;
 use crate::{
-    DiskJobOutcome, DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission,
-    Reply, State, VmDraft, VmId, VmSpec, VmTransition, Work, recovery,
+    DiskWriteStatus, EventKind, NodeId, ObjectKind, Operation, OperationId, OperationKind, Permission, Reply, State,
+    VmDraft, VmId, VmSpec, VmTransition, Work, recovery,
 };
 use blixard_text::{Message, Refusal, message};
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ fn running(state: &State, id: OperationId) -> Option<(VmId, Operation)> {
 /// Ends an operation without its node, and undoes its records.
 fn fail(tx: &mut Transaction<'_>, vm: &mut VmDraft, work: &Work, reason: &str) -> VmTransition {
     match work {
-        Work::Disk(job) => disk_job::reported(tx, vm, *job, &DiskJobOutcome::Failed(reason.to_owned())),
+        Work::Disk(job) => disk_job::abort(tx, vm, *job, reason),
         Work::WriteDisk => {
             vm.operations.fail_write(reason);
             VmTransition::Changed(EventKind::DiskWrite(DiskWriteStatus::Failed))

@@ -7,7 +7,7 @@ use crate::support::keyword_enum::words;
 use crate::support::message::{ERROR_BYTES_MAX, EVENT_MESSAGE_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::volume::snapshot::fork::add_shared_layer;
-use crate::volume::snapshot::rotate;
+use crate::volume::snapshot::{rotate, safety};
 use crate::{
     ActualState, Contents, DesiredState, EventKind, MemoryFile, OperationKind, SnapshotId, SnapshotPhase, Vm, VmDraft,
     VmError, VmId, VmOperations, VmTransition, Work,
@@ -120,7 +120,7 @@ impl VmDraft {
 
     /// Drops the records of a disk that is lost or being deleted.
     pub(crate) fn forget_snapshots(&mut self, reason: &str) {
-        if let Some(job) = self.operations.disk_job() {
+        while let Some(job) = self.operations.disk_job() {
             self.operations.end(job.kind(), Err(reason));
         }
         self.operations.last.disk_job_error = None;
@@ -151,6 +151,7 @@ impl VmDraft {
         stored_bytes: u64,
         was_frozen: bool,
     ) -> VmTransition {
+        let has_safety_snapshot = safety::was_taken_for_revert(tx.state, self);
         self.operations.end(job.kind(), Ok(()));
         let name_of = |id| self.volume.snapshot(id).map(|snapshot| snapshot.name.clone()).unwrap_or_default();
         match job {
@@ -176,6 +177,9 @@ impl VmDraft {
                 self.revert_last_boot(id, tx.rules());
                 self.revert_memory(id, tx.rules());
                 self.volume.renew_generation_id(tx);
+                if has_safety_snapshot {
+                    safety::remove_superseded(tx.state, self);
+                }
                 DiskJobEvent::Reverted.with(&name)
             }
             DiskJob::CloneFrom { vm, snapshot } => {
@@ -207,8 +211,11 @@ fn memory_failed(vm: &mut VmDraft, id: SnapshotId, reason: &str) -> VmTransition
     vm.operations.record_disk_job_error(&message)
 }
 
-fn disk_job_failed(vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition {
-    let message = format!("{} failed: {reason}", disk_job_text(vm).unwrap_or_default());
+fn disk_job_failed(tx: &Transaction<'_>, vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition {
+    let message = format!("{} failed: {reason}", Work::Disk(job).describe(vm));
+    if job.kind() == OperationKind::Revert {
+        safety::discard_unneeded(tx.state, vm);
+    }
     let has_begun = vm.operations.end(job.kind(), Err(reason)).is_some_and(|ended| ended.is_irreversible);
     match job {
         DiskJob::Take(id) => vm.volume.snapshots.retain(|snapshot| snapshot.id != id),
@@ -232,6 +239,20 @@ fn disk_job_failed(vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition
     vm.operations.record_disk_job_error(&message)
 }
 
+/// Fails a job without its node. A safety snapshot and its revert fail together, but a snapshot that its node has begun
+/// to take goes on.
+pub(crate) fn abort(tx: &Transaction<'_>, vm: &mut VmDraft, job: DiskJob, reason: &str) -> VmTransition {
+    let mut change = VmTransition::Unchanged;
+    for held in Vec::from_iter(vm.operations.disk_jobs()) {
+        let is_irreversible = vm.operations.get(held.kind()).is_some_and(|operation| operation.is_irreversible);
+        if held == job || !is_irreversible {
+            change = disk_job_failed(tx, vm, held, reason);
+        }
+    }
+    vm.start_next_removal();
+    change
+}
+
 /// Applies the outcome of a job. A report about any other job than the current one has no effect.
 pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut VmDraft, job: DiskJob, outcome: &DiskJobOutcome) -> VmTransition {
     if vm.operations.disk_job() != Some(job) {
@@ -239,7 +260,7 @@ pub(crate) fn reported(tx: &Transaction<'_>, vm: &mut VmDraft, job: DiskJob, out
     }
     let change = match outcome {
         DiskJobOutcome::Done { stored_bytes, was_frozen } => vm.disk_job_done(tx, job, *stored_bytes, *was_frozen),
-        DiskJobOutcome::Failed(reason) => disk_job_failed(vm, job, reason),
+        DiskJobOutcome::Failed(reason) => disk_job_failed(tx, vm, job, &safety::with_remedy(tx.state, vm, job, reason)),
         DiskJobOutcome::Saved { stored_bytes, memory } => match (job, memory) {
             (DiskJob::Take(id), Ok(file)) => {
                 let taken = vm.disk_job_done(tx, job, *stored_bytes, false);

@@ -212,8 +212,14 @@ impl VmOperations {
         self.iter().find(|operation| operation.id == Some(id))
     }
 
+    /// The job that its node has to do now.
     pub fn disk_job(&self) -> Option<DiskJob> {
-        self.iter().find_map(|operation| if let Work::Disk(job) = operation.work { Some(job) } else { None })
+        self.disk_jobs().next()
+    }
+
+    /// The current job, and the revert that follows it if it takes a safety snapshot.
+    pub(crate) fn disk_jobs(&self) -> impl Iterator<Item = DiskJob> {
+        self.iter().filter_map(|operation| if let Work::Disk(job) = operation.work { Some(job) } else { None })
     }
 
     /// The VM cannot boot until this copy has arrived.
@@ -246,6 +252,12 @@ impl VmOperations {
     /// The node that the VM moves to once it has stopped.
     pub fn reserved(&self) -> Option<NodeId> {
         self.relocation().map(|relocation| relocation.target)
+    }
+
+    /// Why the last write to `vms/ID/disk` has failed. It stays until the next write or restore begins.
+    pub fn failed_write(&self) -> Option<&str> {
+        let write = self.last.disk_write.as_ref()?;
+        (write.status == DiskWriteStatus::Failed).then_some(&write.error)
     }
 
     /// The current or last write to `vms/ID/disk`.

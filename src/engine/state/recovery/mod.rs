@@ -210,6 +210,8 @@ pub struct RecoveryState {
     pub record: Option<Arc<RecoveryRecord>>,
     /// Oldest first.
     pub abandoned: Vec<AbandonedPeriod>,
+    /// It has left a plan that had saved it.
+    pub has_left_plan: bool,
 }
 
 impl RecoveryState {

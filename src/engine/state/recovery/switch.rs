@@ -118,6 +118,7 @@ fn replace_volume(
     volume.work = None;
     volume.error = None;
     volume.written_seq = tx.cx.seq;
+    volume.failed_write = None;
     store_volume(tx, volume, Some(EventKind::Recovered(lost.name.as_str().into())));
     kept
 }

@@ -216,6 +216,22 @@ impl Routes {
         }
     }
 
+    /// The line of a rule that rejects `isolation=process`, although the same job gets that isolation if it names none.
+    pub fn evaded_rejection(&self) -> Option<u32> {
+        for NumberedRule { line, rule } in self.rules.iter().filter(|one| one.rule.actions.reject.is_some()) {
+            let named = rule.example();
+            if named.isolation != Some(Isolation::Process) || !rule.matches(&named) {
+                continue;
+            }
+            if let RoutingDecision::Accepted(route) = self.route(&RouteQuery { isolation: None, ..named })
+                && route.isolation == Isolation::Process
+            {
+                return Some(*line);
+            }
+        }
+        None
+    }
+
     /// Explains a job's route in `key value` lines: the matching rule and its result, then the first failing condition
     /// of each earlier rule.
     pub fn explain(&self, query: &RouteQuery) -> String {

@@ -133,6 +133,28 @@ impl RoutingRule {
         self.conditions.iter().all(|condition| condition.holds(query))
     }
 
+    /// A request with the texts that its conditions ask for. A glob matches itself, so it can stand for a value.
+    pub(super) fn example(&self) -> RouteQuery {
+        let mut query = RouteQuery::default();
+        for condition in &self.conditions {
+            match condition {
+                RuleCondition::Word { word, not: false, patterns } => {
+                    let first = patterns.first().filter(|pattern| !pattern.is_empty()).cloned();
+                    let names_process = patterns.iter().any(|pattern| glob_matches(pattern, "process"));
+                    match word {
+                        TextAttribute::User => query.user = first.unwrap_or_default(),
+                        TextAttribute::Queue => query.queue = first,
+                        TextAttribute::Image => query.image = first,
+                        TextAttribute::Isolation => query.isolation = names_process.then_some(Isolation::Process),
+                    }
+                }
+                RuleCondition::Labels { not: false, patterns } => query.labels.clone_from(patterns),
+                _ => {}
+            }
+        }
+        query
+    }
+
     /// The first condition that does not hold.
     pub(super) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
         self.conditions.iter().find(|condition| !condition.holds(query))

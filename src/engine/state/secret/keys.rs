@@ -3,8 +3,10 @@
 use crate::transaction::Transaction;
 use crate::{EventKind, Node, NodeId, Nodes, ObjectKind, Reply, Secrets, State, Subject};
 use blixard_text::{Message, Refusal, message};
+use blixard_util::added;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// The most keys. Old ones are kept, because old backups need them, and all must fit in one message between nodes.
@@ -18,6 +20,9 @@ pub struct ClusterKeys {
     current: Option<String>,
     /// A rotation was requested, and no node has created the new key yet.
     wants_new: bool,
+    /// The keys that an admin has saved outside the cluster.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    exported: OrdSet<String>,
 }
 
 /// A change to the record of the keys. The order of variants is part of the stored format: only append.
@@ -29,6 +34,8 @@ pub enum KeyVerb {
     Add { id: String },
     /// The submitting node has exactly these keys.
     Held { ids: Vec<String> },
+    /// An admin has saved these keys outside the cluster. A key file may also have keys that the cluster never used.
+    Exported { ids: Vec<String> },
 }
 
 impl fmt::Display for KeyVerb {
@@ -37,6 +44,7 @@ impl fmt::Display for KeyVerb {
             KeyVerb::Rotate => f.write_str("rotate"),
             KeyVerb::Add { id } => write!(f, "key add id={id}"),
             KeyVerb::Held { ids } => write!(f, "key held count={}", ids.len()),
+            KeyVerb::Exported { ids } => write!(f, "exported count={}", ids.len()),
         }
     }
 }
@@ -60,6 +68,19 @@ impl ClusterKeys {
 
     pub fn is_held_by(&self, id: &str, node: NodeId) -> bool {
         self.holders.get(id).is_some_and(|nodes| nodes.contains(&node))
+    }
+
+    pub fn is_exported(&self, id: &str) -> bool {
+        self.exported.contains(id)
+    }
+
+    /// Records the export of those of the keys that the cluster knows.
+    pub fn record_export<'i>(&mut self, ids: impl IntoIterator<Item = &'i str>) {
+        for id in ids {
+            if self.contains(id) {
+                self.exported.insert(id.to_owned());
+            }
+        }
     }
 
     pub(super) fn forget_holders(&mut self) {
@@ -108,15 +129,29 @@ impl Secrets {
 }
 
 impl State {
+    /// The keys that protect a secret or an OpenTofu state, and that nobody has exported. Omits a key that no node has,
+    /// because it can no longer be exported.
+    pub fn unexported_keys(&self) -> BTreeSet<&str> {
+        let keys = &self.secrets.keys;
+        let mut candidates: BTreeSet<&str> = keys.ids().collect();
+        candidates.retain(|id| !keys.is_exported(id) && !self.secrets.is_key_lost(&self.nodes, id));
+        if candidates.is_empty() {
+            return candidates;
+        }
+        self.used_key_ids().filter(|id| candidates.contains(id)).collect()
+    }
+
+    /// The key of each secret's value and of each OpenTofu state.
+    fn used_key_ids(&self) -> impl Iterator<Item = &str> {
+        let values = self.secrets.iter().flat_map(|secret| secret.value.iter().chain(&secret.staged));
+        let data_keys = self.workspaces.versions().map(|(_, version)| &version.data_key);
+        values.map(|value| &value.data_key).chain(data_keys).map(|data_key| data_key.key_id.as_str())
+    }
+
     /// Refuses to remove the only node that has the key of some secret or OpenTofu state.
     pub(crate) fn check_no_last_key(&self, node: &Node) -> Result<(), Refusal> {
         let is_only_holder = |id: &str| self.secrets.key_holders(&self.nodes, id).map(|holder| holder.id).eq([node.id]);
-        let values = self.secrets.iter().flat_map(|secret| secret.value.iter().chain(&secret.staged));
-        let data_keys = self.workspaces.versions().map(|(_, version)| &version.data_key);
-        let data_keys = values.map(|value| &value.data_key).chain(data_keys);
-        let Some(id) = data_keys.map(|data_key| data_key.key_id.as_str()).find(|id| is_only_holder(id)) else {
-            return Ok(());
-        };
+        let Some(id) = self.used_key_ids().find(|id| is_only_holder(id)) else { return Ok(()) };
         Err(Refusal::busy(message!(
             format!(
                 "node '{}' is busy: it has the only copy of the cluster key {id}, which secrets or OpenTofu states \
@@ -151,6 +186,13 @@ pub(crate) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply
             keys.holders.insert(id.clone(), OrdSet::unit(node));
             (keys.current, keys.wants_new) = (Some(id.clone()), false);
         }
+        KeyVerb::Exported { ids } if !ids.iter().any(|id| keys.contains(id)) => {
+            return Err(Refusal::not_found(message!(
+                "the exported key was not found in this cluster: see ",
+                Message::read("secrets/status")
+            )));
+        }
+        KeyVerb::Exported { ids } => keys.record_export(ids.iter().map(String::as_str)),
         KeyVerb::Held { ids } => {
             for id in tx.state.secrets.keys.ids() {
                 let others = tx
@@ -169,6 +211,9 @@ pub(crate) fn key_verb(tx: &mut Transaction<'_>, verb: &KeyVerb) -> Result<Reply
     }
     tx.state.secrets.keys = keys;
     tx.cx.touch(ObjectKind::Secret);
-    tx.cx.event(Subject::Cluster, EventKind::KeyChanged);
+    // The receiver of this event may well export the key, which must not cause another one.
+    if !matches!(verb, KeyVerb::Exported { .. }) {
+        tx.cx.event(Subject::Cluster, EventKind::KeyChanged);
+    }
     Ok(Reply::Done)
 }

@@ -3,8 +3,8 @@
 use crate::archive::EventRow;
 use crate::rules::Rules;
 use crate::{
-    ArchiveRecord, CallId, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, Subject, VmId,
-    VolumeId,
+    ArchiveRecord, CallId, DirectoryTimes, EntryId, Event, EventKind, LastChange, NodeId, ObjectKind, PlanEvent,
+    Subject, VmId, VolumeId,
 };
 use blixard_util::clock::HybridTime;
 use imbl::OrdMap;
@@ -34,6 +34,8 @@ pub(crate) struct Context {
     pub(crate) changed_vms: BTreeSet<VmId>,
     /// The call that the entry's commands belong to.
     pub(crate) call: Option<CallId>,
+    /// The events that hooks do not get. See [`crate::backup::repeats`].
+    pub(crate) repeated_failures: BTreeSet<(Subject, PlanEvent)>,
     events: Vec<Event>,
     archive: Vec<ArchiveRecord>,
     /// The kinds of objects that have changed, each with whether the listing of its directory has changed too.
@@ -54,6 +56,7 @@ impl Context {
             unsettled_vms: BTreeSet::new(),
             changed_vms: BTreeSet::new(),
             call: None,
+            repeated_failures: BTreeSet::new(),
             events: Vec::new(),
             archive: Vec::new(),
             touched: BTreeMap::new(),

@@ -49,6 +49,9 @@ pub(crate) fn set_vm(
     let spec = Arc::new(vm.spec.with_changes(&*changes.resolved(&vm.spec)?));
     prepare_spec(tx, vm, &spec, changes.publish.as_deref().unwrap_or_default(), changes.force)?;
     check_no_cycle(tx.state, vm.id, &vm.owner, name.as_deref(), &spec)?;
+    if vm.name.is_some() && vm.name != name && tx.rules().records_evidence_for_warnings() {
+        vm.former_name = vm.name.clone();
+    }
     let mut change = vm.set(name, spec)?;
     vm.forget_revoked_secrets(tx.state);
     if changes.service.mounts.is_some() && !has_mounted_volumes(vm) {

@@ -119,6 +119,9 @@ pub(super) struct VmCounts {
     pub(super) by_hostdev: OrdSet<(String, VmId)>,
     /// Each name in an `after=`, with the VM that has it there.
     pub(super) by_predecessor: OrdSet<(String, VmId)>,
+    /// The same for the VMs that an `egress=` names.
+    pub(super) by_egress_target: OrdSet<(String, VmId)>,
+    pub(super) by_former_name: OrdSet<(Arc<str>, VmId)>,
     pub(super) with_temporary_snapshot: OrdSet<VmId>,
     pub(super) attended: OrdSet<(NodeId, VmId)>,
     pub(super) migrating: OrdSet<VmId>,
@@ -144,6 +147,8 @@ impl VmCounts {
     fn update(&mut self, old: Option<&Vm>, new: Option<&Vm>, changed: ChangedParts) {
         let expiring = |vm: &Vm| Some((vm.expires_at_ms?, vm.id));
         update_index(&mut self.expiring, old.and_then(expiring), new.and_then(expiring));
+        let renamed = |vm: &Vm| Some((vm.former_name.clone()?, vm.id));
+        update_index(&mut self.by_former_name, old.and_then(renamed), new.and_then(renamed));
         if changed.power {
             self.by_state.update(old.map(|vm| vm.power.actual), new.map(|vm| vm.power.actual));
             self.by_node.update(old.and_then(|vm| vm.power.node), new.and_then(|vm| vm.power.node));
@@ -163,6 +168,7 @@ impl VmCounts {
         }
         if changed.spec {
             self.index_predecessors(old, new);
+            self.index_egress_targets(old, new);
         }
         if changed.spec || changed.devices {
             self.index_macs(old, new);
@@ -207,6 +213,14 @@ impl VmCounts {
             self.by_predecessor.remove(&key);
         }
         self.by_predecessor.extend(new.into_iter().flat_map(keys));
+    }
+
+    fn index_egress_targets(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        let keys = |vm: &Vm| Vec::from_iter(vm.spec.vm_rules().map(|rule| (rule.name.clone(), vm.id)));
+        for key in old.into_iter().flat_map(keys) {
+            self.by_egress_target.remove(&key);
+        }
+        self.by_egress_target.extend(new.into_iter().flat_map(keys));
     }
 
     fn index_macs(&mut self, old: Option<&Vm>, new: Option<&Vm>) {

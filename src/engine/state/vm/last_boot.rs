@@ -72,7 +72,7 @@ impl Vm {
 
     /// The image that it gets when its revert has succeeded.
     pub(super) fn image_after_revert(&self) -> Option<&str> {
-        let DiskJob::Revert(id) = self.operations.disk_job()? else { return None };
+        let DiskJob::Revert(id) = self.operations.disk_jobs().last()? else { return None };
         self.volume.snapshot(id).filter(|snapshot| snapshot.reverts_image)?.image()
     }
 }

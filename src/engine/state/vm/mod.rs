@@ -155,6 +155,8 @@ pub struct Vm {
     pub id: VmId,
     /// Unique among VMs.
     pub name: Option<Arc<str>>,
+    /// The name that its last rename has replaced.
+    pub former_name: Option<Arc<str>>,
     pub owner: Arc<str>,
     /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
@@ -192,6 +194,7 @@ impl Vm {
         Vm {
             id,
             name: name.map(Arc::from),
+            former_name: None,
             owner: owner.into(),
             spec: Arc::new(spec.clone()),
             ip: Some(ip),

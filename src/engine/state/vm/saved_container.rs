@@ -48,7 +48,7 @@ impl SavedContainer {
             image: image.and_then(|image| image.replaced_by.clone()).unwrap_or_else(|| booted.name.clone()),
             sha256: booted.sha256.clone(),
             first_sha256: vm.boot.first_system().map(str::to_owned),
-            info: image.and_then(|image| image.container.clone()),
+            info: image.and_then(|image| image.container.as_deref()).map(without_dir),
             mounted: has_places.then(|| boot.mounted.clone()),
             with_data: boot.with_data.clone(),
         })
@@ -200,4 +200,9 @@ fn mounts_with_saved_volumes(spec: &VmSpec, saved: &SavedVm) -> Vec<String> {
         }
     }
     paths
+}
+
+/// Only jobs need it, and a cluster with older rules could not restore a backup that has it.
+fn without_dir(info: &ContainerInfo) -> Arc<ContainerInfo> {
+    Arc::new(ContainerInfo { dir: String::new(), ..info.clone() })
 }

@@ -171,6 +171,10 @@ pub(crate) struct StoredVm {
     has_earlier_process: bool,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     has_unique_uuid: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    has_left_plan: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    former_name: Option<Arc<str>>,
 }
 
 impl StoredVm {
@@ -203,6 +207,7 @@ impl From<StoredVm> for Vm {
             operations: stored.take_operations(),
             id: stored.id,
             name: stored.name,
+            former_name: stored.former_name,
             spec: stored.spec,
             owner: stored.owner,
             version: stored.version,
@@ -268,7 +273,12 @@ impl From<StoredVm> for Vm {
                 ssh_key_changes: stored.ssh_key_changes,
             },
             devices: VmDevices { fixed: stored.devices, plugs: stored.plugs },
-            recovery: RecoveryState { backups: stored.backups, record: stored.recovery, abandoned: stored.abandoned },
+            recovery: RecoveryState {
+                backups: stored.backups,
+                record: stored.recovery,
+                abandoned: stored.abandoned,
+                has_left_plan: stored.has_left_plan,
+            },
             volume: Volume {
                 id: stored.disk,
                 snapshots: stored.snapshots,
@@ -295,6 +305,7 @@ impl From<Vm> for StoredVm {
         StoredVm {
             id: vm.id,
             name: vm.name,
+            former_name: vm.former_name,
             spec: vm.spec,
             started_spec: vm.power.run.started_spec,
             owner: vm.owner,
@@ -345,6 +356,7 @@ impl From<Vm> for StoredVm {
             hostdev_problems: vm.power.run.hostdev_problems,
             recovery: vm.recovery.record,
             abandoned: vm.recovery.abandoned,
+            has_left_plan: vm.recovery.has_left_plan,
             is_failing_over: vm.power.retries.is_failing_over,
             userdata: vm.boot.userdata,
             cloud_init: vm.power.run.cloud_init,

@@ -12,6 +12,7 @@ use crate::volume::snapshot::Template;
 use crate::{ActualState, Change, HealthState, NodeId, PortForward, Vm, VmId};
 use blixard_text::{Refusal, message, name};
 use imbl::{OrdMap, OrdSet};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -202,6 +203,20 @@ impl Vms {
     pub(super) fn with_predecessor(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
         let keys = (name.to_owned(), VmId(0))..=(name.to_owned(), VmId(u64::MAX));
         self.counts.by_predecessor.range(keys).filter_map(|(_, id)| self.all.get(id)).map(AsRef::as_ref)
+    }
+
+    /// The VMs that have this name in `after=` or `egress=`, in id order.
+    pub fn depending_on(&self, name: &str) -> Vec<&Vm> {
+        let keys = (name.to_owned(), VmId(0))..=(name.to_owned(), VmId(u64::MAX));
+        let entries = self.counts.by_predecessor.range(keys.clone()).chain(self.counts.by_egress_target.range(keys));
+        let ids = BTreeSet::from_iter(entries.map(|(_, id)| *id));
+        ids.iter().filter_map(|id| self.all.get(id)).map(AsRef::as_ref).collect()
+    }
+
+    /// The VMs whose last rename has replaced this name, in id order.
+    pub fn formerly_named(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        let keys = (Arc::<str>::from(name), VmId(0))..=(Arc::<str>::from(name), VmId(u64::MAX));
+        self.counts.by_former_name.range(keys).filter_map(|(_, id)| self.all.get(id)).map(AsRef::as_ref)
     }
 
     /// True if a VM publishes a port that conflicts with this one.

@@ -52,10 +52,11 @@ pub(super) fn kill_all() -> io::Result<()> {
     signal_all(Signal::SIGKILL)
 }
 
-/// Like [`kill_all`], and reaps them.
-pub(super) fn kill_and_reap_all() -> io::Result<()> {
+/// Like [`kill_all`], and reaps them. Returns how many it has killed, without those that were ending anyway.
+pub(super) fn kill_and_reap_all() -> io::Result<usize> {
     kill_all()?;
-    wait_all(WaitOptions::empty()).map(drop)
+    let reaped = wait_all(WaitOptions::empty())?;
+    Ok(reaped.iter().filter(|(_, status)| status.terminating_signal() == Some(Signal::SIGKILL as i32)).count())
 }
 
 fn signal_all(signal: Signal) -> io::Result<()> {

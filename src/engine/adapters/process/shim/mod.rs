@@ -249,9 +249,14 @@ impl SupervisedJob {
     fn run_to_completion(&mut self) -> io::Result<AttemptExit> {
         let (status, stop_reason) = self.event_loop.run_until_exit()?;
         let ended_ms = plan::now_ms();
-        init::kill_and_reap_all()?;
+        let killed = init::kill_and_reap_all()?;
         let [(out_bytes, out_truncated), (err_bytes, err_truncated)] = self.event_loop.finish();
         let vm_exit = if self.plan.machine.is_some() { VmExitReport::read() } else { VmExitReport::default() };
+        let leftover_processes = match self.plan.machine {
+            // This namespace held only the VM and its helpers.
+            Some(_) => vm_exit.leftover_processes,
+            None => u32::try_from(killed).unwrap_or(u32::MAX),
+        };
         let outcome =
             vm_exit.unforced_exit().or(stop_reason).or_else(|| vm_exit.outcome()).unwrap_or_else(|| outcome_of(status));
         let usage = self.cgroup.usage();
@@ -267,7 +272,11 @@ impl SupervisedJob {
             None if self.plan.order.shared_vm_dir.is_some() => (0, None),
             None => (usage.cpu_ms, usage.memory_peak_bytes),
         };
+        let oom_kills = u32::try_from(usage.oom_kills).unwrap_or(u32::MAX).saturating_add(vm_exit.oom_kills);
         Ok(AttemptExit {
+            // A job that was stopped had no chance to wait for its processes.
+            leftover_processes: if matches!(outcome, AttemptOutcome::Code(_)) { leftover_processes } else { 0 },
+            oom_kills,
             outcome,
             out_of_memory,
             cpu_ms,

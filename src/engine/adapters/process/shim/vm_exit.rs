@@ -39,6 +39,11 @@ pub(crate) struct VmExitReport {
     pub usage: Option<(u64, u64)>,
     /// Messages about files of the working directory that could not be saved.
     pub files_lost: Vec<String>,
+    /// As in [`crate::AttemptExit`], as reported by the guest.
+    #[serde(default)]
+    pub leftover_processes: u32,
+    #[serde(default)]
+    pub oom_kills: u32,
 }
 
 impl VmExitReport {

@@ -335,7 +335,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "expire-volumes",
         settable!(expire_volumes, Optional(YesNo)),
-        "whether a fork's copies of volumes are deleted with it, and plans skip it",
+        "whether a fork's volumes are deleted with it; plans skip it if it expires",
     )
     .since(RULES_VOLUME_LIFECYCLE)
     .default_text("no")

@@ -89,6 +89,7 @@ pub(crate) fn volume_verb(
             volume.check_unprotected()?;
             volume.check_detached()?;
             remove_volume(tx, &volume);
+            record_in_snapshots(tx, &volume);
         }
         VolumeVerb::Search if volume.contents.search().is_none() => return Ok(Reply::Unchanged),
         VolumeVerb::Search => {
@@ -97,6 +98,21 @@ pub(crate) fn volume_verb(
         }
     }
     Ok(Reply::Done)
+}
+
+/// The layers go with a deleted volume, and a later revert should say what it lacks.
+fn record_in_snapshots(tx: &mut Transaction<'_>, volume: &NamedVolume) {
+    if !tx.rules().records_evidence_for_warnings() {
+        return;
+    }
+    for layer in &volume.layers {
+        let Some(vm) = layer.vm else { continue };
+        tx.update_vm(vm, |_, vm| {
+            let Some(snapshot) = vm.volume.snapshot_mut(layer.id) else { return VmTransition::Unchanged };
+            snapshot.deleted_volumes.push(volume.name.clone());
+            VmTransition::Observed
+        });
+    }
 }
 
 pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeChanges) -> Result<Reply, Refusal> {

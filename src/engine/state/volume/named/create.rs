@@ -206,6 +206,7 @@ pub(crate) fn unchecked_draft(tx: &Transaction<'_>, name: &str, owner: &str) -> 
         work: None,
         error: None,
         written_seq: 0,
+        failed_write: None,
         version: 0,
         created: tx.cx.now,
         changed: tx.cx.now,

@@ -88,6 +88,9 @@ pub struct NamedVolume {
     /// It is the old disk of a VM that was recovered from a backup.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub kept: Option<Arc<Kept>>,
+    /// Why the last write to its `data` has failed. Unlike `error`, it stays until the data is written or replaced.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub failed_write: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

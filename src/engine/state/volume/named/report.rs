@@ -78,6 +78,7 @@ pub(crate) fn volume_report(tx: &mut Transaction<'_>, id: VolumeId, report: &Vol
         Writing => {
             tx.state.check_volume_replaceable(&volume)?;
             volume.begin(VolumeTask::Write, tx.cx.seq);
+            volume.failed_write = None;
             volume.error = None;
             Some(EventKind::DiskWrite(DiskWriteStatus::Writing))
         }
@@ -96,7 +97,12 @@ pub(crate) fn volume_report(tx: &mut Transaction<'_>, id: VolumeId, report: &Vol
             volume.layers = layers.iter().map(|found| volume.found_layer(found, &[])).collect();
             event
         }
-        Failed { reason, .. } => Some(volume.work_failed(reason)),
+        Failed { reason, .. } => {
+            if volume.task() == Some(&VolumeTask::Write) && tx.rules().records_failed_volume_writes() {
+                volume.failed_write = Some(truncate_message(reason, ERROR_BYTES_MAX));
+            }
+            Some(volume.work_failed(reason))
+        }
         Stalled { reason, .. } => Some(volume.record_error(reason)),
         Taken { layer, stored_bytes } => {
             let taken = volume.layers.iter_mut().filter(|own| own.id == *layer);

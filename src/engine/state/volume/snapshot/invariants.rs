@@ -10,12 +10,11 @@ pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
         snapshots.iter().filter(|other| other.name == one.name || other.number == one.number).count() == 1
     };
     let is_in = |id, phase| vm.volume.snapshot(id).is_some_and(|snapshot| snapshot.phase == phase);
-    let has_subject = match job {
-        Some(DiskJob::Take(id)) => is_in(id, SnapshotPhase::Taking),
-        Some(DiskJob::Remove(id)) => is_in(id, SnapshotPhase::Removing),
-        Some(DiskJob::Revert(id)) => is_in(id, SnapshotPhase::Ready),
-        Some(DiskJob::CloneFrom { .. }) => snapshots.is_empty(),
-        None => true,
+    let has_subject = |job| match job {
+        DiskJob::Take(id) => is_in(id, SnapshotPhase::Taking),
+        DiskJob::Remove(id) => is_in(id, SnapshotPhase::Removing),
+        DiskJob::Revert(id) => is_in(id, SnapshotPhase::Ready),
+        DiskJob::CloneFrom { .. } => snapshots.is_empty(),
     };
     let has_job = |snapshot: &Snapshot| match snapshot.phase {
         SnapshotPhase::Taking => job == Some(DiskJob::Take(snapshot.id)),
@@ -28,7 +27,7 @@ pub(crate) fn snapshot_invariants(vm: &Vm) -> [Invariant; 9] {
         (snapshots.len() <= CHAIN_MAX, "its chain of snapshots is bounded"),
         (snapshots.is_sorted_by(|older, newer| older.id < newer.id), "its snapshots are ordered by id"),
         (snapshots.iter().all(is_unique), "the names and numbers of its snapshots are unique"),
-        (has_subject, "the snapshot of its disk job is in the matching phase"),
+        (vm.operations.disk_jobs().all(has_subject), "the snapshot of its disk job is in the matching phase"),
         (snapshots.iter().all(has_job), "a snapshot that is not ready has a job"),
         (has_disk || snapshots.is_empty() && job.is_none(), "only a disk has snapshots and jobs"),
         (

@@ -12,6 +12,7 @@ pub(crate) mod fork;
 mod invariants;
 pub(crate) mod memory;
 mod reconcile;
+pub(crate) mod safety;
 mod schedule;
 mod verbs;
 
@@ -68,6 +69,8 @@ words!(
         Backup = "backup",
         /// By `update`. A later update that succeeds removes it.
         Update = "update",
+        /// Before a revert of protected data. The next such revert that succeeds removes it.
+        Revert = "revert",
     }
 );
 
@@ -107,6 +110,9 @@ pub struct Snapshot {
     /// A plan has taken it for a save. See [`crate::operation::routine`].
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_routine: bool,
+    /// The names of the volumes that were part of it, and have been deleted.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub deleted_volumes: Vec<Arc<str>>,
 }
 
 impl Snapshot {
@@ -135,6 +141,7 @@ impl Snapshot {
             last_boot: None,
             reverts_image: false,
             is_routine: false,
+            deleted_volumes: Vec::new(),
         }
     }
 

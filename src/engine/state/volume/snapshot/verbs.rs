@@ -3,6 +3,7 @@
 use super::{CHAIN_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotOrigin, SnapshotPhase};
 use crate::operation::admit::{admit, check_not_read};
 use crate::transaction::Transaction;
+use crate::vm::change::check_quota;
 use crate::vm::last_boot::{last_boot_for_snapshot, spec_with_image_of};
 use crate::volume::named::attach::prepare_snapshot;
 use crate::{
@@ -34,8 +35,10 @@ pub(crate) fn take(
         SnapshotOrigin::User => "snap",
         SnapshotOrigin::Schedule => "auto",
         SnapshotOrigin::Backup => "backup",
-        SnapshotOrigin::Update => {
-            return Err(Refusal::invalid("invalid origin=update: only the verb 'update' takes those; leave it out"));
+        SnapshotOrigin::Update | SnapshotOrigin::Revert => {
+            return Err(Refusal::invalid(format!(
+                "invalid origin={origin}: only the verb '{origin}' takes those; leave it out"
+            )));
         }
     };
     begin(tx, vm, name, prefix, origin, false).map(|(_, change)| change)
@@ -106,7 +109,20 @@ pub(crate) fn revert(
     if vm.power.is_active() && !tx.rules().kills_when_revert_is_irreversible() {
         vm.power.kill_for_revert();
     }
+    take_safety_snapshot(tx, vm, id);
     Ok(begin_revert(vm, id, with_image))
+}
+
+/// Begins the safety snapshot of an admitted revert, if it needs one and the limits allow it.
+fn take_safety_snapshot(tx: &Transaction<'_>, vm: &mut VmDraft, target: SnapshotId) {
+    if !tx.rules().takes_safety_snapshots() || !tx.state.reverts_protected_data(vm, target) {
+        return;
+    }
+    let mut taking = vm.clone();
+    let has_begun = begin(tx, &mut taking, None, "before-revert", SnapshotOrigin::Revert, false).is_ok();
+    if has_begun && check_quota(tx.state, &taking, taking.usage()).is_ok() {
+        *vm = taking;
+    }
 }
 
 /// Starts a revert that has been admitted.
@@ -151,7 +167,7 @@ fn check_memory_revert(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<()
 pub(crate) fn remove(state: &State, vm: &mut VmDraft, name: &str) -> Result<VmTransition, Refusal> {
     let &Snapshot { id, phase, .. } = vm.snapshot_named(name)?;
     let its_jobs = [DiskJob::Take(id), DiskJob::Remove(id), DiskJob::Revert(id)];
-    let job = vm.operations.disk_job().filter(|job| its_jobs.contains(job));
+    let job = vm.operations.disk_jobs().find(|job| its_jobs.contains(job));
     // After the restore of a cluster backup, no node has the layers.
     if vm.power.node.is_none() || vm.volume.is_missing() {
         vm.volume.snapshots.retain(|snapshot| snapshot.id != id);
