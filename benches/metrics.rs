@@ -37,4 +37,6 @@ fn main() {
     assert_eq!(node.read("metrics").lines().filter(|line| line.starts_with("blixard_vm_info{")).count(), VMS);
     report("scrape with 10,000 VMs, over FUSE", || node.read("metrics"));
     println!("target: under {TARGET_MS} ms");
+    // It counts the risks of all VMs.
+    println!("{:<36} {:>7.2} ms", "the cluster's status", measure(|| node.read("status")).0);
 }

@@ -16,6 +16,7 @@ pub use blixard_gateway as gateway;
 pub use blixard_ipam as ipam;
 pub use blixard_ninep as ninep;
 pub use blixard_peers as peers;
+pub use blixard_risks as risks;
 pub use blixard_serve as serve;
 pub use blixard_share as share;
 pub use blixard_text as text;

@@ -255,3 +255,11 @@ groups:
         annotations:
           summary: "A certificate that {{ $labels.instance }} uses is not being renewed."
           description: "The node's health file says which."
+
+      - alert: BlixardRisk
+        expr: max by (job, name) (blixard_cluster_risks) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The risk {{ $labels.name }} has been open for an hour."
+          description: "blixard risks names the objects and the remedy. Mend it, or accept it."

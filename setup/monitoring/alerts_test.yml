@@ -456,3 +456,17 @@ tests:
             exp_annotations:
               summary: "A certificate that a uses is not being renewed."
               description: "The node's health file says which."
+
+  - interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_risks{job="blixard", instance="a", name="unverified"}', values: '2x120'}
+      - {series: 'blixard_cluster_risks{job="blixard", instance="b", name="unverified"}', values: '2x120'}
+      - {series: 'blixard_cluster_risks{job="blixard", instance="a", name="same-host"}', values: '0x120'}
+    alert_rule_test:
+      - eval_time: 2h
+        alertname: BlixardRisk
+        exp_alerts:
+          - exp_labels: {severity: warning, job: blixard, name: unverified}
+            exp_annotations:
+              summary: "The risk unverified has been open for an hour."
+              description: "blixard risks names the objects and the remedy. Mend it, or accept it."

@@ -3,7 +3,7 @@
 use blixard_text::{Code, Refusal, attrs, one_line};
 use std::fmt;
 
-/// The attributes that can cause a `warning` in a VM's status.
+/// The attributes of a VM after which its writer is told all of its `warning`, and not only what is new.
 pub const WARNED_ATTRIBUTES: &[&str] = &[
     "image",
     "mount",
@@ -31,19 +31,30 @@ pub const RESTORE_COSTS: &str = "with ha=restore, the loss of its node leaves th
 /// With the value `call`, it makes a kind's `new` reply as `call` does.
 pub const REPLY_ATTRIBUTE: &str = "reply";
 
-/// Whether a write to `new` has `reply=call`.
+/// With the value `yes`, a write to `call` or `new` changes nothing, and replies with its refusal or its warnings.
+pub const PREVIEW_ATTRIBUTE: &str = "preview";
+
+/// Whether a write to `new` has `reply=call`, or `preview=yes`, which implies it.
 pub fn asks_for_call_reply(text: &[u8]) -> bool {
+    has_attribute(text, REPLY_ATTRIBUTE, "call") || asks_for_preview(text)
+}
+
+pub fn asks_for_preview(text: &[u8]) -> bool {
+    has_attribute(text, PREVIEW_ATTRIBUTE, "yes")
+}
+
+fn has_attribute(text: &[u8], key: &str, value: &str) -> bool {
     let lossy = String::from_utf8_lossy(text);
     // Most writes need not be parsed twice.
-    if !lossy.contains(REPLY_ATTRIBUTE) {
+    if !lossy.contains(key) {
         return false;
     }
     let Ok(lines) = attrs::parse_lines(text) else {
         // The writer of a malformed line wants its reason too.
-        return lossy.split_whitespace().any(|word| word.replace(['"', '\''], "") == "reply=call");
+        return lossy.split_whitespace().any(|word| word.replace(['"', '\''], "") == format!("{key}={value}"));
     };
     let mut words = lines.iter().flat_map(|line| &line.attrs);
-    words.any(|word| word.key == REPLY_ATTRIBUTE && word.value.as_deref() == Some("call"))
+    words.any(|word| word.key == key && word.value.as_deref() == Some(value))
 }
 
 /// One line of the reply, without its newline.
@@ -55,6 +66,8 @@ pub enum Line {
     /// The number of an operation in `/operations`.
     Operation(u64),
     Warning(String),
+    /// What a previewed write would take away. The real write gives the same text as a warning.
+    Loss(String),
     Outcome(Outcome),
     /// An earlier write to the same open file has failed, and its reply was not read.
     Refused {
@@ -82,6 +95,7 @@ impl Line {
             "created" => Some(Line::Created(value.to_owned())),
             "operation" => value.parse().ok().map(Line::Operation),
             "warning" => Some(Line::Warning(value.to_owned())),
+            "loss" => Some(Line::Loss(value.to_owned())),
             "done" => Some(Line::Outcome(Outcome::Done)),
             "failed" => {
                 let (code, message) = parse_error(value);
@@ -124,6 +138,7 @@ impl fmt::Display for Line {
             Line::Created(path) => write!(f, "created {path}"),
             Line::Operation(id) => write!(f, "operation {id}"),
             Line::Warning(message) => write!(f, "warning {}", one_line(message)),
+            Line::Loss(message) => write!(f, "loss {}", one_line(message)),
             Line::Refused { code, message } => write!(f, "refused {} {}", code.errno_name(), one_line(message)),
             Line::Outcome(Outcome::Done) => f.write_str("done"),
             Line::Outcome(Outcome::Failed { code, message }) => {
@@ -144,6 +159,7 @@ mod tests {
             "created vms/7",
             "operation 3",
             "warning a b",
+            "loss a b",
             "done",
             "failed EBUSY a b",
             "unknown a b",

@@ -2,7 +2,7 @@
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -74,7 +74,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) fn by_id(state: &State, id: u64) -> Option<&Pool> {
     state.ipam.pools().find(|p| p.id() == id)

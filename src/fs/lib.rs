@@ -27,6 +27,7 @@ mod nodes;
 mod operations;
 mod plans;
 pub mod reference;
+mod risks;
 mod root;
 mod schema;
 mod secrets;
@@ -80,6 +81,7 @@ impl Server {
             Arc::new(plans::background::Connection::default()),
             Arc::new(plans::chunks::ChunkSlots::default()),
             Arc::new(plans::source::Connection::default()),
+            Arc::new(risks::SharedSurvey::default()),
             Arc::new(tofu::LargeStates::default()),
         ];
         Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)

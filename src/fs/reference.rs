@@ -57,7 +57,10 @@ pub fn files() -> Vec<FileDoc> {
 
 fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
     let path = format!("{}/{}", directory.path, file.name);
-    let verbs = if let FileContent::Ctl(verbs) = file.content { verbs } else { &[] };
+    let verbs = match file.content {
+        FileContent::Ctl(verbs) | FileContent::LiveCtl(_, verbs) => verbs,
+        _ => &[],
+    };
     let usage = match file.content {
         FileContent::New(clone_file) => Some((clone_file.usage)(&State::new())),
         _ => OTHER_USAGE.iter().find(|(other, _)| *other == path).map(|(_, usage)| (*usage).to_owned()),

@@ -2,12 +2,12 @@
 
 use super::access::privacy::Readers;
 use super::core::qid::public_file;
-use super::core::table::{FileContent, FileDef, Layout, RequestContext};
+use super::core::table::{CallFile, FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{
-    backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, schema, secrets, specs, tofu, users,
-    vms, volumes,
+    backup, history, hooks, images, ipam, jobs, login, metrics, nodes, operations, risks, schema, secrets, specs, tofu,
+    users, vms, volumes,
 };
 use crate::core::json;
 use crate::core::views::{build, keyword, non_empty, owned};
@@ -18,6 +18,7 @@ use blixard_engine_state::network::parse_network;
 use blixard_engine_state::{
     ActualState, Command, ENTRY_FORMAT, HealthState, Permission, RaftId, STATE_FORMAT, SettingsChanges,
 };
+use blixard_risks::Object;
 use blixard_text::host::{self, HostPattern};
 use blixard_text::{Refusal, comma_list, duration, kv::KeyValues, size, time::rfc3339, yes_no};
 use ipnetwork::IpNetwork;
@@ -209,7 +210,24 @@ static FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "the files inside snapshots and backups; read it for its requests",
     },
+    CALL.numbered(24),
+    FileDef {
+        number: public_file::RISKS,
+        name: "risks",
+        content: FileContent::LiveCtl(risks::list, risks::VERBS),
+        readers: Readers::USERS,
+        help: "what you may regret later; write `accept name=RISK` to hide one",
+    },
+    FileDef {
+        number: public_file::RISKS_JSON,
+        name: "risks.json",
+        content: FileContent::Live(risks::json),
+        readers: Readers::USERS,
+        help: "`risks` as a JSON array, with the accepted ones",
+    },
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
 static VERBS: &[Verb] = &[
@@ -365,14 +383,6 @@ fn snapshot(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Resul
     }))
 }
 
-/// The warning in `/status` for an even number of voters.
-const EVEN_VOTERS_WARNING: &str =
-    "an even number of voters tolerates no more failures than one fewer: add a voter or demote one";
-
-/// The warning in `/status` of a cluster that is not private.
-const NOT_PRIVATE_WARNING: &str = "anyone who can connect can read consoles and the environment, input and output of \
-                                   jobs: write 'set private=yes' to ctl once every node is upgraded";
-
 fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut text = String::from(
         "This is a Blixard cluster. Read files to see its state; write to ctl files to change it.\n\n\
@@ -383,12 +393,14 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
          cat vms/web/status; cat vms/web/log                              inspect it\n\
          echo stop > vms/web/ctl; cat vms/web/wait; rmdir vms/$id         stop it; delete it\n\
          blixard run 'uname -a' --follow                                  run a command in the cluster\n\
+         cat risks                                                        what you may regret later\n\
          tail -n 1 err                                                    why the last write failed\n\n\
          Read a ctl file for its verbs, and a `new` file for its attributes. Attributes are attr=value;\n\
          quote spaces: 'it''s'. A backslash escapes in both kinds of quotes; scripts can write a JSON string.\n\
          All lines of one write take effect, or none. Names are links to numbers.\n\
          `call` takes the verbs of ctl, and its reply waits for their work: done, failed ERRNO REASON or\n\
          unknown REASON. With reply=call, a `new` file replies in the same way, after created PATH.\n\
+         With preview=yes, either replies with what the write would take away, and changes nothing.\n\
          Verbs of VMs, jobs and nodes take version=N (only at that version) and id=KEY (apply only once).\n\n",
     );
     for directory in LAYOUT.directories() {
@@ -417,11 +429,9 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
     // Lease renewals are log entries, so the newest entry is always recent while commits are arriving.
     let age_s = request.server.engine().age().as_secs();
     let settings = state.settings();
-    let warnings = [
-        (voters > 1 && voters.is_multiple_of(2)).then(|| EVEN_VOTERS_WARNING.to_owned()),
-        request.server.certificate_warning(),
-        (!settings.private).then(|| NOT_PRIVATE_WARNING.to_owned()),
-    ];
+    let mut warnings = blixard_risks::messages(state, Object::Cluster);
+    // Only this host knows its certificate.
+    warnings.extend(request.server.certificate_warning());
     build!(view::ClusterStatus {
         cluster: owned(state.cluster()),
         node: state.nodes.get(request.server.node()).map(|node| node.name.clone()),
@@ -438,7 +448,7 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
         quorum: health.quorum,
         age: (!health.quorum).then(|| duration::print(age_s * 1_000)),
         disk_full: owned(request.server.engine().disk_full_reason()),
-        warnings: warnings.into_iter().flatten().collect(),
+        warnings: warnings,
         vms: state.vms.iter().len() as u64,
         vms_running: state.vms.count_in(ActualState::Running) as u64,
         vms_failed: state.vms.count_in(ActualState::Failed) as u64,
@@ -447,6 +457,7 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
         vms_node_lost: state.count_on_lost_nodes() as u64,
         storage_degraded: state.degraded_storages() as u64,
         backups_failed: state.plans.failed_count() as u64,
+        risks: risks::count(request),
         health_reason: nodes::health::reason(request),
         simulated_nodes: simulated_nodes(state),
         images: state.images.iter().len() as u64,
@@ -501,6 +512,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("vms-node-lost", view.vms_node_lost)
         .line("storage-degraded", view.storage_degraded)
         .line("backups-failed", view.backups_failed)
+        .optional_line("risks", view.risks)
         .optional_line("health-reason", view.health_reason)
         .optional_line("simulated-nodes", view.simulated_nodes)
         .line("images", view.images)

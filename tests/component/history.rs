@@ -96,6 +96,8 @@ impl Node {
             out_bytes: 0,
             err_bytes: 0,
             files_lost: None,
+            leftover_processes: 0,
+            oom_kills: 0,
         };
         self.report_job(job, JobReport::Ended { exit }).await;
     }

@@ -45,6 +45,9 @@ pub struct ClusterStatus {
     pub vms_node_lost: u64,
     pub storage_degraded: u64,
     pub backups_failed: u64,
+    /// The number of risks that the reader may see, without accepted ones. An older node lacks it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub risks: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub health_reason: Option<String>,
     /// The nodes that only pretend to run VMs, separated by commas.

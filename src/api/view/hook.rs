@@ -32,6 +32,9 @@ pub struct Hook {
     pub dropped: u64,
     pub error: Option<String>,
     pub changed: String,
+    /// Its risks, such as an owner who no longer gets events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 keywords! {

@@ -57,6 +57,9 @@ pub struct Job {
     pub version: u64,
     /// The number of jobs that must end first.
     pub waits_for: u32,
+    /// What its state does not show, such as processes that were killed although it has succeeded.
+    #[serde(skip_serializing_if = "is_default")]
+    pub warning: Option<String>,
 }
 
 /// A line of `jobs/list`. A job's `status` has the same keys.
@@ -105,8 +108,14 @@ pub struct JobExit {
     pub files_lost: Option<String>,
     /// `code N`, `signal N`, `timed out` or `ended`.
     pub how: String,
+    /// The processes that were still running when the command exited, and were killed then.
+    #[serde(skip_serializing_if = "is_default")]
+    pub leftover_processes: u32,
     pub memory_limit_reached: bool,
     pub memory_peak: Option<u64>,
+    /// The processes that the memory limit has killed; 0 if unknown.
+    #[serde(skip_serializing_if = "is_default")]
+    pub oom_kills: u32,
     /// The size of its standard output.
     pub out: u64,
     pub started: String,

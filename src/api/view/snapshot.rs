@@ -55,5 +55,6 @@ keywords! {
         Schedule = "schedule",
         Backup = "backup",
         Update = "update",
+        Revert = "revert",
     }
 }

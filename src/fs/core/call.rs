@@ -1,12 +1,13 @@
 //! The handle of a `call` file: writes are those of `ctl`, and reads give the outcome of each in turn.
 
-use super::command_files::{CtlPlan, parse_verbs};
-use super::handles::OpenContext;
+use super::command_files::{CtlPlan, parse_verbs, run_actions};
+use super::evicted::recall;
+use super::handles::{OpenContext, submit_call};
 use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
 use super::table::{CallFile, RequestContext};
 use super::verbs;
-use blixard_api::call::Line;
-use blixard_engine_state::State;
+use super::warnings::{AcceptedWrite, Preview, take_preview, warning_lines};
+use blixard_engine_state::{Command, State};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::attrs::AttrLine;
 use blixard_text::{Code, Refusal};
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use tokio::task::coop::unconstrained;
 
 const USAGE_FOOTER: &[u8] =
-    b"# Then read the same open file. Its last line is done, failed ERRNO REASON or unknown REASON.\n";
+    b"# Then read the same open file. Its last line is done, failed ERRNO REASON or unknown REASON.\n\
+      # With preview=yes on each line, nothing is changed, and the reply has what would be: loss TEXT, warning TEXT.\n";
 
 struct CallHandle {
     open: OpenContext,
@@ -28,7 +30,7 @@ pub(super) fn open(
     file: &'static CallFile,
     mode: OpenMode,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    if mode.write {
+    if mode.write && file.is_recorded {
         check_supported(request.state, "write to ctl")?;
     }
     let open = OpenContext::of(request);
@@ -56,16 +58,47 @@ impl Handle for CallHandle {
         }
         // A submission that yields to the scheduler could be overtaken by a later write of the same connection. Their
         // order decides which VMs get the last capacity.
-        self.replies.write(data.len(), unconstrained(submit(self.open.clone(), self.file, data)))
+        self.replies.write(data.len(), unconstrained(submit(self.open.for_write(&data), self.file, data)))
     }
 }
 
 async fn submit(open: OpenContext, file: &'static CallFile, data: Bytes) -> Result<Accepted, Refusal> {
-    let lines = open.record_error(parse(file, &data))?;
+    let mut lines = open.record_error(parse(file, &data))?;
+    let is_preview = open.record_error(take_preview(&mut lines))?;
     let plan = open.record_error(CtlPlan::new(&open, file.verbs, &lines))?;
-    let Some(call) = plan.run_as_call(&open).await? else { return Ok(Accepted::new(Vec::new(), Work::Done)) };
-    let warning = (file.warning)(&open.request(&open.server.state()), &lines);
-    Ok(Accepted::new(Vec::from_iter(warning.map(Line::Warning)), Work::Call(call)))
+    let repeats_risks = (file.repeats_risks)(&open.server.state(), &lines);
+    if is_preview {
+        let preview = Preview { is_recorded_call: file.is_recorded, repeats_risks };
+        let lines = preview.run(&open, plan.into_commands(&open).await?).await?;
+        return Ok(Accepted::new(lines, Work::Done));
+    }
+    let (commands, local_actions) = plan.prepare(&open).await?;
+    let accepted = if commands.is_empty() {
+        Accepted::new(Vec::new(), Work::Done)
+    } else {
+        commit(&open, file, commands, repeats_risks).await?
+    };
+    run_actions(&open, local_actions).await?;
+    Ok(accepted)
+}
+
+async fn commit(
+    open: &OpenContext,
+    file: &CallFile,
+    lines: Vec<(usize, Command)>,
+    repeats_risks: bool,
+) -> Result<Accepted, Refusal> {
+    let commands = Vec::from_iter(lines.iter().map(|(_, command)| command.clone()));
+    let before = open.server.engine().state();
+    let (replies, work) = if file.is_recorded {
+        let (replies, call) = submit_call(open, lines).await?;
+        (replies, Work::Call(call))
+    } else {
+        (recall::submit(open, lines).await?, Work::Done)
+    };
+    let after = open.server.engine().state();
+    let write = AcceptedWrite { before: &before, after: &after, user: &open.caller.user, repeats_risks };
+    Ok(Accepted::new(warning_lines(write.all_remarks(&commands, &replies)), work))
 }
 
 fn parse(file: &CallFile, data: &[u8]) -> Result<Vec<AttrLine>, Refusal> {

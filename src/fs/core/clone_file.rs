@@ -5,7 +5,8 @@ use super::handles::{OpenContext, submit, submit_call, with_line_number};
 use super::reply_buffer::ReplyBuffer;
 use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
 use super::table::{CloneFile, KindTable};
-use blixard_api::call::{Line, REPLY_ATTRIBUTE, asks_for_call_reply};
+use super::warnings::{AcceptedWrite, Preview, take_preview, warning_lines};
+use blixard_api::call::{Line, REPLY_ATTRIBUTE, asks_for_call_reply, asks_for_preview};
 use blixard_engine_state::{Command, Reply, State};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::attrs::{self, shown};
@@ -13,8 +14,8 @@ use blixard_text::{Attr, Refusal, typography};
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 
-const USAGE_FOOTER: &str =
-    "# With reply=call, each write has its own reply: created PATH, then done or failed ERRNO REASON.\n";
+const USAGE_FOOTER: &str = "# With reply=call, each write has its own reply: created PATH, then done or failed ERRNO REASON.\n\
+     # With preview=yes on each line, nothing is created, and the reply has the warnings.\n";
 
 pub(super) struct CloneHandle {
     open: OpenContext,
@@ -45,8 +46,16 @@ impl Handle for CloneHandle {
             return self.numbers.submit(&self.open, data.len(), commands, render);
         }
         let queue = self.queue.get_or_init(|| ReplyQueue::new(&self.open, self.mode, ReadSize::OneLine, Bytes::new()));
-        let (open, kind) = (self.open.clone(), self.kind);
-        queue.write(data.len(), async move { create(&open, kind, open.record_error(commands)?).await })
+        let (open, kind) = (self.open.for_write(&data), self.kind);
+        let is_preview = asks_for_preview(&data);
+        queue.write(data.len(), async move {
+            let commands = open.record_error(commands)?;
+            if is_preview {
+                let preview = Preview { is_recorded_call: has_fork(&commands), repeats_risks: true };
+                return Ok(Accepted::new(preview.run(&open, commands).await?, Work::Done));
+            }
+            create(&open, kind, commands).await
+        })
     }
 }
 
@@ -56,7 +65,11 @@ impl CloneHandle {
     }
 
     fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
-        let lines = attrs::parse_lines(data)?;
+        let mut lines = attrs::parse_lines(data)?;
+        // `asks_for_preview` misses a key with quotes inside it, and such a write would be committed.
+        if take_preview(&mut lines)? && !asks_for_preview(data) {
+            return Err(Refusal::invalid("invalid attribute: write preview=yes without quotes or escapes"));
+        }
         if lines.is_empty() {
             return Err(Refusal::invalid("invalid text: no attributes were given; read this file for its usage"));
         }
@@ -87,25 +100,35 @@ fn remove_reply(attrs: &mut Vec<Attr>) -> Result<(), Refusal> {
     Ok(())
 }
 
-async fn create(open: &OpenContext, kind: &KindTable, commands: Vec<(usize, Command)>) -> Result<Accepted, Refusal> {
-    // A fork is a verb of its source, so the cluster judges it, and deletes it if it fails.
-    let has_fork = commands.iter().any(|(_, command)| matches!(command, Command::Vm { .. }));
-    let (ids, work) = if has_fork {
-        open.record_error(check_supported(&open.server.state(), "fork without reply=call"))?;
-        let (replies, call) = submit_call(open, commands).await?;
-        (created_ids(&replies), Work::Forks(call))
+/// A fork is a verb of its source, so the cluster judges it, and deletes it if it fails.
+fn has_fork(commands: &[(usize, Command)]) -> bool {
+    commands.iter().any(|(_, command)| matches!(command, Command::Vm { .. }))
+}
+
+async fn create(open: &OpenContext, kind: &KindTable, numbered: Vec<(usize, Command)>) -> Result<Accepted, Refusal> {
+    let commands = Vec::from_iter(numbered.iter().map(|(_, command)| command.clone()));
+    let before = open.server.engine().state();
+    let (replies, work) = if has_fork(&numbered) {
+        open.record_error(check_supported(&before, "fork without reply=call"))?;
+        let (replies, call) = submit_call(open, numbered).await?;
+        (replies, Work::Forks(call))
     } else {
-        let ids = created_ids(&submit(open, commands).await?);
-        (ids.clone(), Work::Creation(ids, kind.facts.creation_outcome))
+        let replies = submit(open, numbered).await?;
+        let work = Work::Creation(created_ids(&replies), kind.facts.creation_outcome);
+        (replies, work)
     };
-    let state = open.server.state();
+    let after = open.server.engine().state();
+    // A repeated `id=` gets the reply of the first write.
+    let write = AcceptedWrite { before: &before, after: &after, user: &open.caller.user, repeats_risks: true };
     let directory = open.server.layout().path_of(kind);
     let mut lines = Vec::new();
-    for id in ids {
-        if let Some(name) = directory_name(&state, kind, id) {
+    for (command, reply) in commands.iter().zip(&replies) {
+        if let Reply::Created(id) = reply
+            && let Some(name) = directory_name(&after, kind, *id)
+        {
             lines.push(Line::Created(format!("{directory}/{name}")));
         }
-        lines.extend((kind.facts.creation_warning)(&state, id).map(Line::Warning));
+        lines.extend(warning_lines(write.remarks(command, reply)));
     }
     Ok(Accepted::new(lines, work))
 }

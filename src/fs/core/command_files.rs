@@ -1,13 +1,14 @@
 //! The handle of a ctl file, whose writes become commands.
 
 use super::evicted::recall;
-use super::handles::{OpenContext, submit_call, with_line_number};
+use super::handles::{OpenContext, with_line_number};
 use super::text_files::TextHandle;
 use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
-use blixard_engine_state::{CallId, Command};
+use blixard_engine_state::Command;
 use blixard_fs_tree::{Completion, Handle};
-use blixard_text::{Refusal, attrs, typography};
+use blixard_text::{Code, Refusal, attrs, typography};
 use bytes::Bytes;
+use std::future::ready;
 
 /// A ctl file: reads return the usage, writes are verbs.
 pub(super) struct CtlHandle {
@@ -21,6 +22,8 @@ pub(super) struct CtlPlan {
     /// Each with its line number.
     commands: Vec<(usize, DeferredCommand)>,
     local_actions: Vec<LocalAction>,
+    /// Building one of the commands may itself store something.
+    has_deferred: bool,
 }
 
 impl CtlHandle {
@@ -47,7 +50,11 @@ impl CtlPlan {
             match parse_verb(verbs, &request, &line.attrs)
                 .map_err(|r| with_line_number(typography::explain(r, &line.attrs), line.number, lines.len()))?
             {
-                ParsedLine::Command(command) => plan.commands.push((line.number, command)),
+                ParsedLine::Command(command) => plan.commands.push((line.number, Box::pin(ready(Ok(command))))),
+                ParsedLine::Deferred(command) => {
+                    plan.has_deferred = true;
+                    plan.commands.push((line.number, command));
+                }
                 ParsedLine::Local(action) => plan.local_actions.push(action),
                 ParsedLine::Empty => {}
             }
@@ -55,14 +62,24 @@ impl CtlPlan {
         Ok(plan)
     }
 
-    /// Returns the call's id, unless there were only local actions.
-    pub(super) async fn run_as_call(self, open: &OpenContext) -> Result<Option<CallId>, Refusal> {
-        let mut call = None;
-        if !self.commands.is_empty() {
-            let (_replies, id) = submit_call(open, prepare(open, self.commands).await?).await?;
-            call = Some(id);
+    /// Returns the commands to submit, and the actions to [run](run_actions) after them.
+    pub(super) async fn prepare(
+        self,
+        open: &OpenContext,
+    ) -> Result<(Vec<(usize, Command)>, Vec<LocalAction>), Refusal> {
+        let commands = open.record_error(build(self.commands).await)?;
+        for extension in open.server.extensions() {
+            open.record_error(extension.before_submit(&commands).await)?;
         }
-        run_actions(open, self.local_actions).await.map(|()| call)
+        Ok((commands, self.local_actions))
+    }
+
+    /// Returns only the commands, and has no side effect.
+    pub(super) async fn into_commands(self, open: &OpenContext) -> Result<Vec<(usize, Command)>, Refusal> {
+        if self.has_deferred {
+            return Err(Refusal::new(Code::Unsupported, "a preview of this verb is not supported; omit preview="));
+        }
+        open.record_error(build(self.commands).await)
     }
 }
 
@@ -74,35 +91,28 @@ impl Handle for CtlHandle {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let open = self.text.open.clone();
         let plan = parse_verbs(&data).and_then(|lines| CtlPlan::new(&open, self.verbs, &lines));
-        let CtlPlan { commands, local_actions } = match open.record_error(plan) {
+        let plan = match open.record_error(plan) {
             Ok(plan) => plan,
             Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        if commands.is_empty() && local_actions.is_empty() {
+        if plan.commands.is_empty() && plan.local_actions.is_empty() {
             return Completion::Now(Ok(data.len()));
         }
         Completion::Later(Box::pin(async move {
+            let (commands, local_actions) = plan.prepare(&open).await?;
             if !commands.is_empty() {
-                recall::submit(&open, prepare(&open, commands).await?).await?;
+                recall::submit(&open, commands).await?;
             }
             run_actions(&open, local_actions).await.map(|()| data.len())
         }))
     }
 }
 
-async fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -> Result<(), Refusal> {
+pub(super) async fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -> Result<(), Refusal> {
     for action in actions {
         open.record_error(action.await)?;
     }
     Ok(())
-}
-
-async fn prepare(open: &OpenContext, lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
-    let commands = open.record_error(build(lines).await)?;
-    for extension in open.server.extensions() {
-        open.record_error(extension.before_submit(&commands).await)?;
-    }
-    Ok(commands)
 }
 
 /// Builds the commands of a write in order, or fails at the first that cannot be built.

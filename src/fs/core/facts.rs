@@ -19,20 +19,11 @@ pub struct KindFacts {
     pub loss: Option<&'static str>,
     /// The outcome of `new` with `reply=call`.
     pub(crate) creation_outcome: CreationOutcome,
-    /// The `warning` line of that reply.
-    pub(crate) creation_warning: fn(&State, u64) -> Option<String>,
 }
 
 impl KindFacts {
     pub(crate) const fn of(noun: &'static str) -> KindFacts {
-        KindFacts {
-            noun,
-            attributes: None,
-            keywords: &[],
-            loss: None,
-            creation_outcome: |_, _| Some(Ok(())),
-            creation_warning: |_, _| None,
-        }
+        KindFacts { noun, attributes: None, keywords: &[], loss: None, creation_outcome: |_, _| Some(Ok(())) }
     }
 }
 

@@ -2,6 +2,8 @@
 
 use super::server::Server;
 use super::table::RequestContext;
+use crate::access::confinement::with_vm_names;
+use blixard_api::call::asks_for_preview;
 use blixard_engine_state::{CallId, Command, Principal, Reply, State};
 use blixard_fs_tree::{Caller, Completion, Handle, QidPath, StreamRequest};
 use blixard_text::{Code, Refusal, message};
@@ -20,6 +22,7 @@ pub(crate) struct OpenContext {
     pub(crate) object: u64,
     pub(crate) member: u64,
     pub(crate) file: QidPath,
+    pub(crate) records_errors: bool,
 }
 
 impl OpenContext {
@@ -30,7 +33,14 @@ impl OpenContext {
             object: request.object,
             member: request.member,
             file: request.file,
+            records_errors: true,
         }
+    }
+
+    /// The context for one write to a file with replies. The refusal of a preview is its answer, and stays out of
+    /// `/err`, where the real write would then repeat it.
+    pub(super) fn for_write(&self, data: &[u8]) -> OpenContext {
+        OpenContext { records_errors: !asks_for_preview(data), ..self.clone() }
     }
 
     pub(crate) fn request<'a>(&'a self, state: &'a Arc<State>) -> RequestContext<'a> {
@@ -50,6 +60,9 @@ impl OpenContext {
 
     /// Passes a result through, recording any error in the caller's `/err`.
     pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
+        if !self.records_errors {
+            return result.map_err(|refusal| with_vm_names(&self.server.state(), &self.caller, refusal));
+        }
         result.map_err(|refusal| self.server.record_error_at(&self.caller, self.file, refusal))
     }
 

@@ -39,3 +39,4 @@ mod text_files;
 pub(super) mod verbs;
 pub(crate) mod views;
 mod walk;
+pub(super) mod warnings;

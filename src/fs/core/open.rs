@@ -74,7 +74,7 @@ fn open_unguarded(
         }
         FileContent::Blob(blob) => (blob.open)(request, mode)?,
         FileContent::WriteOnly(open) => open(request, mode)?,
-        FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
+        FileContent::Ctl(verbs) | FileContent::LiveCtl(_, verbs) => Arc::new(CtlHandle::new(text(), verbs)),
         FileContent::Call(definition) => call::open(request, definition, mode)?,
         FileContent::Replaceable(definition) => replaceable::open(text(), definition, mode),
         FileContent::New(clone_file) => {
@@ -90,7 +90,11 @@ fn open_unguarded(
     let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));
     let commands = matches!(
         file.content,
-        FileContent::New(_) | FileContent::Ctl(_) | FileContent::Call(_) | FileContent::Replaceable(_)
+        FileContent::New(_)
+            | FileContent::Ctl(_)
+            | FileContent::LiveCtl(..)
+            | FileContent::Call(_)
+            | FileContent::Replaceable(_)
     );
     Ok(OpenedFile { handle, stream, commands })
 }

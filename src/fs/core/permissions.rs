@@ -183,6 +183,10 @@ impl ReadGrant {
         if matches!(file.content, FileContent::Call(_)) && server.is_call_of_deleted_object(&state, self.qid_path) {
             return Ok(());
         }
+        // It has only the replies to the caller's own writes, one of which may have ended the caller's rights.
+        if matches!(file.content, FileContent::Call(call) if !call.is_recorded) {
+            return Ok(());
+        }
         check_visible(&state, caller, self.qid_path)?;
         let target = access_target(self.qid_path);
         let clearance = || match state.owner_of(target) {

@@ -51,7 +51,10 @@ pub(crate) mod public_file {
     pub(crate) const TOKENS: u8 = 18;
     pub(crate) const SELECT: u8 = 20;
     pub(crate) const ERRORS: u8 = 21;
-    pub(crate) const ALL: [u8; 11] = [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS, SELECT, ERRORS];
+    pub(crate) const RISKS: u8 = 25;
+    pub(crate) const RISKS_JSON: u8 = 26;
+    pub(crate) const ALL: [u8; 13] =
+        [README, VERSION, EVENTS, ERR, SYNC, ME, SCHEMA, LOGIN, TOKENS, SELECT, ERRORS, RISKS, RISKS_JSON];
 }
 
 /// The root's kind.

@@ -50,13 +50,15 @@ struct Replies {
 /// The unread part of the reply to a committed write.
 pub(super) struct Accepted {
     lines: Vec<Line>,
+    /// The warnings among those lines. The call may have stored the same.
+    warnings: Vec<Line>,
     work: Work,
     notes_read: usize,
 }
 
 /// What decides the outcome of a committed write.
 pub(super) enum Work {
-    /// It had only verbs for this node.
+    /// It has no work after its commit, or was a preview.
     Done,
     Call(CallId),
     /// A call whose `created` lines are known already.
@@ -175,7 +177,8 @@ impl Replies {
 impl Accepted {
     /// The reply starts with `lines`.
     pub(super) fn new(lines: Vec<Line>, work: Work) -> Accepted {
-        Accepted { lines, work, notes_read: 0 }
+        let warnings = lines.iter().filter(|line| matches!(line, Line::Warning(_))).cloned().collect();
+        Accepted { lines, warnings, work, notes_read: 0 }
     }
 
     fn new_lines(&mut self, state: &State, caller: &Caller) -> Vec<Line> {
@@ -184,8 +187,10 @@ impl Accepted {
             let notes = state.calls.get(id).and_then(|call| call.notes.get(self.notes_read..)).unwrap_or_default();
             self.notes_read += notes.len();
             for note in notes {
-                if !matches!((&self.work, note), (Work::Forks(_), Note::Created(_))) {
-                    lines.push(note_line(note));
+                let line = note_line(note);
+                let is_known_fork = matches!((&self.work, note), (Work::Forks(_), Note::Created(_)));
+                if !is_known_fork && !self.warnings.contains(&line) {
+                    lines.push(line);
                 }
             }
         }

@@ -212,6 +212,7 @@ fn file_stat(
         | FileContent::Listing(_)
         | FileContent::Ctl(_)
         | FileContent::Live(_)
+        | FileContent::LiveCtl(..)
         | FileContent::NodeLocal(_)
         | FileContent::Replaceable(_) => {
             let text = text_files::render(file, request)?;

@@ -96,6 +96,7 @@ impl FileDef {
             | FileContent::Live(_)
             | FileContent::NodeLocal(_)
             | FileContent::Ctl(_)
+            | FileContent::LiveCtl(..)
             | FileContent::Replaceable(_) => blixard_fs_tree::FileKind::File,
         }
     }
@@ -120,6 +121,7 @@ impl FileDef {
             FileContent::AdminOnly(_, true) => Some(Permission::Administer),
             FileContent::Ctl(_) | FileContent::Call(_) if in_object => Some(Permission::Use),
             FileContent::Ctl(_) | FileContent::Call(_) => Some(Permission::Administer),
+            FileContent::LiveCtl(..) => Some(Permission::Create),
             FileContent::Replaceable(file) => Some(file.right),
             FileContent::New(file) => Some(file.right),
             FileContent::Blob(_) | FileContent::WriteOnly(_) => Some(Permission::Control),
@@ -132,17 +134,24 @@ pub(crate) struct CallFile {
     pub(crate) verbs: &'static [Verb],
     /// Completes a line where a default differs from that of `ctl`.
     pub(crate) add_defaults: fn(&mut Vec<Attr>),
-    /// What to tell the writer of these accepted lines.
-    pub(crate) warning: fn(&RequestContext<'_>, &[AttrLine]) -> Option<String>,
+    /// Some verbs have work that goes on after their commit, so the cluster must record each write's outcome.
+    pub(crate) is_recorded: bool,
+    /// Whether the reply to these lines repeats the risks that the object already had.
+    pub(crate) repeats_risks: fn(&State, &[AttrLine]) -> bool,
 }
 
 impl CallFile {
     pub(crate) const fn of(verbs: &'static [Verb]) -> CallFile {
-        CallFile { verbs, add_defaults: |_| (), warning: |_, _| None }
+        CallFile { verbs, add_defaults: |_| (), is_recorded: true, repeats_risks: |_, _| false }
+    }
+
+    /// For verbs that are done with their commit.
+    pub(crate) const fn immediate(verbs: &'static [Verb]) -> CallFile {
+        CallFile { is_recorded: false, ..CallFile::of(verbs) }
     }
 
     pub(crate) const fn numbered(&'static self, number: u8) -> FileDef {
-        let help = "write a verb of ctl, then read its outcome";
+        let help = "write a verb of ctl, then read its warnings and its outcome";
         FileDef { number, name: "call", content: FileContent::Call(self), readers: Readers::ANYONE, help }
     }
 }
@@ -159,6 +168,8 @@ pub(crate) enum FileContent {
     NodeLocal(RenderFn),
     /// A ctl file: writes are verbs, reads return the usage.
     Ctl(&'static [Verb]),
+    /// Like `Live`, and operators may write verbs to it.
+    LiveCtl(RenderFn, &'static [Verb]),
     /// Like `Ctl`, but reads after a write return its outcome.
     Call(&'static CallFile),
     /// A text that can be read, replaced as a whole or appended to.

@@ -11,7 +11,7 @@ use crate::access::open_quota::QuotaGuard;
 use crate::access::privacy::{Clearance, public_lines};
 use crate::vms::exposure;
 use blixard_engine_state::uncommitted::UNCOMMITTED_SEQ;
-use blixard_engine_state::{State, VmId};
+use blixard_engine_state::{JobId, State, VmId};
 use blixard_fs_tree::{Completion, Handle, QidPath, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
@@ -198,9 +198,15 @@ fn require(state: &Arc<State>, file: QidPath, span: Span) -> Result<(), NoText> 
 pub(super) fn is_live(state: &State, qid_path: QidPath, file: &FileDef) -> bool {
     let parts = QidParts::unpack(qid_path);
     match file.content {
-        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => true,
+        FileContent::Live(_) | FileContent::LiveCtl(..) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
+            true
+        }
         FileContent::Text(_) if parts.kind == kind::VMS && matches!(file.name, "status" | "json") => {
             state.vms.get(VmId(parts.object)).is_some_and(|vm| exposure::is_live(vm))
+        }
+        // The risks of a schedule depend on its runs.
+        FileContent::Text(_) if parts.kind == kind::JOBS && matches!(file.name, "status" | "json") => {
+            state.jobs.get(JobId(parts.object)).is_some_and(|job| job.spec.schedule.is_some())
         }
         _ => false,
     }
@@ -231,7 +237,10 @@ fn text_version(request: &RequestContext<'_>, qid_path: QidPath, file: &FileDef)
 /// Renders a finite file whose objects are in memory.
 pub(super) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
-        FileContent::Text(text) | FileContent::Live(text) | FileContent::NodeLocal(text) => {
+        FileContent::Text(text)
+        | FileContent::Live(text)
+        | FileContent::LiveCtl(text, _)
+        | FileContent::NodeLocal(text) => {
             let is_redacted = file.readers.whole > Clearance::Anonymous && request.reader().is_anonymous();
             text(request).map(|text| Bytes::from(if is_redacted { public_lines(&text) } else { text }))
         }

@@ -116,9 +116,11 @@ fn prefix_with_key(key: &str) -> impl Fn(Refusal) -> Refusal {
 }
 
 /// A parsed ctl line.
+#[expect(clippy::large_enum_variant, reason = "most lines are commands, and each is moved only once")]
 pub(crate) enum ParsedLine {
     Empty,
-    Command(DeferredCommand),
+    Command(Command),
+    Deferred(DeferredCommand),
     Local(LocalAction),
 }
 
@@ -150,9 +152,9 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     };
     match verb.action {
         VerbAction::Command(command) | VerbAction::WithLists(command) => {
-            command(request, &attributes).map(|command| ParsedLine::Command(Box::pin(std::future::ready(Ok(command)))))
+            command(request, &attributes).map(ParsedLine::Command)
         }
-        VerbAction::Deferred(command) => command(request, &attributes).map(ParsedLine::Command),
+        VerbAction::Deferred(command) => command(request, &attributes).map(ParsedLine::Deferred),
         VerbAction::Local(act) => act(request, &attributes).map(ParsedLine::Local),
     }
 }

@@ -10,6 +10,9 @@ use blixard_text::attrs::shown;
 use blixard_text::{Attr, Refusal, duration, name, yes_no};
 
 pub(super) const SETTABLE: &[&str] = &["url", "events", "secret", "allow-private", "timeout", "attempts", "format"];
+/// `set` also takes the owner, whereas a new hook belongs to its creator.
+pub(super) const OF_SET: &[&str] =
+    &["url", "events", "secret", "allow-private", "timeout", "attempts", "format", "owner"];
 
 pub(super) fn usage(_state: &State) -> String {
     let timeout = duration::print(TIMEOUT_MS_DEFAULT);
@@ -47,10 +50,14 @@ pub(crate) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode
 
 pub(super) fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<HookVerb, Refusal> {
     if attributes.all().is_empty() {
-        return Err(Refusal::invalid(format!("invalid set: it needs one of: {}", SETTABLE.join(", "))));
+        return Err(Refusal::invalid(format!("invalid set: it needs one of: {}", OF_SET.join(", "))));
     }
     let hook = request.state.hooks.get(HookId(request.object)).ok_or_else(gone)?;
-    changes(attributes, &hook.spec).map(HookVerb::Set)
+    let changes = changes(attributes, &hook.spec)?;
+    Ok(match attributes.text("owner") {
+        Some(owner) if *owner != *hook.owner => HookVerb::SetOwner { owner: owner.to_owned(), changes },
+        _ => HookVerb::Set(changes),
+    })
 }
 
 fn changes(attributes: &Attributes<'_>, old: &HookSpec) -> Result<HookChanges, Refusal> {

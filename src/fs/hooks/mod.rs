@@ -6,7 +6,7 @@ mod render;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Permission};
@@ -87,7 +87,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: "one line per message that was given up; `retry` sends them again",
     },
+    CALL.numbered(7),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::HOOKS,
@@ -120,8 +123,8 @@ pub(super) static KIND: KindTable = KindTable {
 static VERBS: &[Verb] = &[
     Verb {
         name: "set",
-        attributes: attrs::SETTABLE,
-        help: "change attributes; the backlog is sent with the new ones",
+        attributes: attrs::OF_SET,
+        help: "change attributes; the backlog is sent with the new ones; only an admin can give owner=",
         action: VerbAction::Command(|request, given| Ok(command(request, attrs::set(request, given)?))),
     },
     Verb {

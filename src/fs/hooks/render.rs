@@ -9,6 +9,7 @@ use blixard_engine_services::hooks::message_id;
 use blixard_engine_state::hook::{Content, Hook, HookChanges};
 use blixard_engine_state::{AccessTarget, HookId, Permission, RaftId};
 use blixard_fs_tree::gone;
+use blixard_risks::{Object, warning_line};
 use blixard_text::{Refusal, attrs::quote, columns::Table, kv::KeyValues, time::rfc3339};
 
 const HIDDEN: &str = "hidden";
@@ -62,6 +63,7 @@ fn view(request: &RequestContext<'_>, hook: &Hook) -> view::Hook {
         dropped: hook.spool.dropped(),
         error: owned(error(request, hook)),
         changed: rfc3339(hook.changed.millis()),
+        warning: warning_line(request.state, Object::Hook(hook)),
     })
 }
 
@@ -86,6 +88,7 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("dead", view.dead)
         .line("dropped", view.dropped)
         .optional_line("error", view.error)
+        .optional_line("warning", view.warning)
         .line("changed", view.changed);
     Ok(text.print())
 }

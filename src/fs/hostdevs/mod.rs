@@ -66,7 +66,8 @@ static OBJECT_FILES: &[FileDef] = &[
     CALL.numbered(4),
 ];
 
-static CALL: CallFile = CallFile { warning: render::warning_after, ..CallFile::of(VERBS) };
+/// A mistyped USB id is accepted, because the device may be unplugged. So every reply has the risks.
+static CALL: CallFile = CallFile { repeats_risks: |_, _| true, ..CallFile::of(VERBS) };
 
 pub(crate) static KIND: KindTable = KindTable {
     number: kind::HOSTDEVS,

@@ -7,7 +7,7 @@ use blixard_api::view;
 use blixard_engine_state::hostdev::{Hostdev, Selector};
 use blixard_engine_state::{Node, NodeId, State};
 use blixard_fs_tree::gone;
-use blixard_text::attrs::AttrLine;
+use blixard_risks::Object;
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues};
 
 pub(super) fn hostdev<'a>(request: &RequestContext<'a>) -> Result<&'a Hostdev, Refusal> {
@@ -41,12 +41,8 @@ fn view(state: &State, hostdev: &Hostdev) -> view::Hostdev {
         }
         view.nodes.push(node.name.clone());
         view.devices.push(device);
-        view.warnings
-            .extend(state.hostdevs.mismatch(name, node.id).map(|clause| format!("on {}, {clause}", node.name)));
     }
-    if hostdev.devices.is_empty() {
-        view.warnings.push("it has no device; 'add' gives it one".to_owned());
-    }
+    view.warnings = blixard_risks::messages(state, Object::Hostdev(hostdev));
     view
 }
 
@@ -85,12 +81,6 @@ pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
         ]);
     }
     Ok(table.print())
-}
-
-/// A mistyped USB id is accepted, because the device may be unplugged.
-pub(super) fn warning_after(request: &RequestContext<'_>, _lines: &[AttrLine]) -> Option<String> {
-    let warnings = view(request.state, hostdev(request).ok()?).warnings;
-    (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
 /// `nodes/NAME/hostdevs`.

@@ -2,7 +2,7 @@
 
 use crate::access::privacy::Readers;
 use crate::core::qid::kind;
-use crate::core::table::{FileContent, FileDef, KindTable, RequestContext};
+use crate::core::table::{CallFile, FileContent, FileDef, KindTable, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_services::images::{catalogue, parse_url};
 use blixard_engine_state::image::{CatalogueEntry, public_url};
@@ -26,7 +26,10 @@ static FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
+    CALL.numbered(3),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 static VERBS: &[Verb] = &[
     Verb {

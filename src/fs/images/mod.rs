@@ -9,7 +9,7 @@ pub(super) use new::attribute_docs;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::streams;
-use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -82,7 +82,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(6),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 fn by_id(state: &State, id: u64) -> Option<&Image> {
     state.images.get(ImageId(id))

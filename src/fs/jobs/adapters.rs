@@ -4,7 +4,7 @@ use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Verb, VerbAction};
 use crate::core::views::{build, strings};
 use blixard_api::view;
@@ -52,7 +52,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(4),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(crate) static KIND: KindTable = KindTable {
     number: kind::ADAPTERS,

@@ -11,6 +11,7 @@ pub(super) mod explain;
 mod files;
 pub(super) mod followers;
 mod input;
+mod killed;
 mod output;
 pub(super) mod queues;
 mod render;
@@ -24,7 +25,9 @@ pub(super) use routes::USAGE as CTL_USAGE;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
+use super::core::table::{
+    CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext,
+};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::denied;
@@ -193,7 +196,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::OWNER,
         help: denied::HELP,
     },
+    CALL.numbered(18),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::JOBS,

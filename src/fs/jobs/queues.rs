@@ -4,7 +4,7 @@ use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::views::{build, cell, strings};
 use blixard_api::view;
@@ -68,7 +68,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(crate) static KIND: KindTable = KindTable {
     number: kind::QUEUES,

@@ -1,5 +1,6 @@
 //! Renders a job as text: `status`, `spec`, `result`, `why`, `json` and its row in `list`.
 
+use super::killed;
 use crate::access::privacy::Reader;
 use crate::core::json;
 use crate::core::listing::{Element, Listing, ListingFormat};
@@ -9,6 +10,7 @@ use blixard_api::view;
 use blixard_engine_adapters::SIMULATED;
 use blixard_engine_state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, State};
 use blixard_fs_tree::gone;
+use blixard_risks::{Object, warning_line};
 use blixard_text::{Refusal, attrs::quote, comma_list, duration, kv::KeyValues, size, time::rfc3339};
 
 /// The job that the request refers to. The core has loaded it if it is evicted and the file is a `Text`.
@@ -45,9 +47,18 @@ fn nonzero(count: u32) -> Option<u32> {
     (count > 0).then_some(count)
 }
 
-fn simulation_warning(job: &Job) -> Option<&'static str> {
-    let warning = "the command was not run: its node has the simulated hypervisor, which makes up the result";
-    (job.adapter.as_deref() == Some(SIMULATED)).then_some(warning)
+fn warning(state: &State, job: &Job) -> Option<String> {
+    if job.adapter.as_deref() == Some(SIMULATED) {
+        return Some(
+            "the command was not run: its node has the simulated hypervisor, which makes up the result".into(),
+        );
+    }
+    own_warning(state, job)
+}
+
+/// A schedule has risks, and any other job only what its one run has left to say.
+fn own_warning(state: &State, job: &Job) -> Option<String> {
+    if job.spec.schedule.is_some() { warning_line(state, Object::Job(job)) } else { killed::warning(job) }
 }
 
 fn termination_reason(job: &Job) -> Option<&'static str> {
@@ -76,7 +87,7 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("image", job.spec.image.as_deref())
         .optional_line("vm", job.spec.vm)
         .optional_line("adapter", view.adapter)
-        .optional_line("warning", simulation_warning(job))
+        .optional_line("warning", warning(request.state, job))
         .optional_line("route", view.route.map(|rule| format!("line {}: {}", rule.line, rule.text)))
         .optional_line("nodes", comma_list::print_any(&job.spec.nodes))
         .optional_line("waits-for", nonzero(view.waits_for))
@@ -142,12 +153,14 @@ pub(crate) fn result(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("state", job.state)
         .line("attempt", job.attempt)
         .optional_line("node", node_name(request.state, job))
-        .optional_line("warning", simulation_warning(job))
+        .optional_line("warning", warning(request.state, job))
         .line("owner", &job.owner);
     if let Some(exit) = &job.exit {
         text = text
             .line("exit", exit.how)
             .optional_line("memory-limit", exit.out_of_memory.then_some("reached"))
+            .optional_line("oom-kills", nonzero(exit.oom_kills))
+            .optional_line("leftover-processes", nonzero(exit.leftover_processes))
             .optional_line("cpu", is_measured(job, exit).then(|| duration::print(exit.cpu_ms)))
             .optional_line("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0))
             .line("started", rfc3339(exit.started_ms))
@@ -242,6 +255,7 @@ fn view_without_spec(state: &State, reader: Reader<'_>, job: &Job) -> view::Job 
             .as_ref()
             .map(|rule| build!(view::JobRoute { line: rule.line.into(), text: rule.text.to_string() })),
         exit: exit_view(reader, job),
+        warning: own_warning(state, job),
     })
 }
 
@@ -255,6 +269,8 @@ fn exit_view(reader: Reader<'_>, job: &Job) -> Option<view::JobExit> {
     Some(build!(view::JobExit {
         how: exit.how.to_string(),
         memory_limit_reached: exit.out_of_memory,
+        oom_kills: exit.oom_kills,
+        leftover_processes: exit.leftover_processes,
         cpu_ms: is_measured(job, exit).then_some(exit.cpu_ms),
         memory_peak: is_measured(job, exit).then_some(exit.memory_peak_bytes),
         started: rfc3339(exit.started_ms),

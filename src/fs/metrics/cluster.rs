@@ -5,6 +5,8 @@ use super::{Sample, seconds};
 use blixard_engine_state::hook::Hook;
 use blixard_engine_state::{ActualState, HealthState, JobState, Plan, State};
 use blixard_ipam::Pool;
+use blixard_risks::RISKS;
+use std::collections::BTreeMap;
 use std::fmt;
 
 pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
@@ -15,6 +17,7 @@ pub(super) fn write(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
     pools(&sample.state, out)?;
     storage(&sample.state, out)?;
     backups(&sample.state, out)?;
+    risks(sample, out)?;
     exposure(&sample.state, sample.now_ms, out)?;
     hooks(&sample.state, sample.now_ms, out)
 }
@@ -44,6 +47,16 @@ fn health(state: &State, out: &mut Families<'_>) -> fmt::Result {
     out.gauges("blixard_cluster_nodes_by_health", "Nodes by the health of their worst part.", nodes)?;
     let vms = states().map(|(labels, health)| (labels, state.vms.count_in_health(health)));
     out.gauges("blixard_cluster_vms_by_health", "VMs that have checks, by health.", vms)
+}
+
+fn risks(sample: &Sample, out: &mut Families<'_>) -> fmt::Result {
+    let mut counts = BTreeMap::from_iter(RISKS.iter().map(|risk| (risk.name, 0_u64)));
+    let counted = crate::risks::for_each(&sample.server, &sample.state, |finding| {
+        *counts.entry(finding.name).or_default() += u64::from(!finding.is_accepted);
+    });
+    counted.map_err(|_no_survey| fmt::Error)?;
+    let series = counts.into_iter().map(|(name, count)| ([("name", name)], count));
+    out.gauges("blixard_cluster_risks", "Objects that have the risk, unless it is accepted for them.", series)
 }
 
 fn queues(state: &State, now_ms: u64, out: &mut Families<'_>) -> fmt::Result {

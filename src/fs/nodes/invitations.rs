@@ -5,6 +5,8 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
+use crate::core::warnings::{Preview, take_preview};
+use blixard_api::call::{Line, Outcome};
 use blixard_engine_state::{Command, NodeRole};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Refusal, attrs, duration};
@@ -20,6 +22,7 @@ pub(crate) const USAGE: &str = "\
 # role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log);
 #              three or five voters are usual
 # expires=1h   how long the token is valid, at most 168h; it can be used once
+# preview=yes  invite nobody, and reply as `call` does, with the warnings
 ";
 
 struct InvitationHandle {
@@ -27,14 +30,22 @@ struct InvitationHandle {
     reply: ReplyBuffer,
 }
 
+/// A parsed write.
+struct Invitation {
+    /// The one command, with its line number.
+    commands: Vec<(usize, Command)>,
+    token: String,
+    is_preview: bool,
+}
+
 pub(crate) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(Arc::new(InvitationHandle { open: OpenContext::of(request), reply: ReplyBuffer::default() }))
 }
 
 impl InvitationHandle {
-    /// Parses a write into its line number, the command and the matching token.
-    fn parse(&self, data: &[u8]) -> Result<(usize, Command, String), Refusal> {
-        let lines = attrs::parse_lines(data)?;
+    fn parse(&self, data: &[u8]) -> Result<Invitation, Refusal> {
+        let mut lines = attrs::parse_lines(data)?;
+        let is_preview = take_preview(&mut lines)?;
         let [line] = lines.as_slice() else {
             return Err(Refusal::invalid(
                 "invalid text: write exactly one line per invitation; read this file for its usage",
@@ -45,7 +56,8 @@ impl InvitationHandle {
         let valid_ms = attributes.parsed("expires", duration::parse)?.unwrap_or(DEFAULT_EXPIRY_MS);
         let (token, secret_sha256) = self.open.server.host().invite()?;
         let expires_ms = self.open.server.now()?.millis().saturating_add(valid_ms);
-        Ok((line.number, Command::InviteNew { secret_sha256, role, expires_ms }, token))
+        let commands = vec![(line.number, Command::InviteNew { secret_sha256, role, expires_ms })];
+        Ok(Invitation { commands, token, is_preview })
     }
 }
 
@@ -59,9 +71,18 @@ impl Handle for InvitationHandle {
             return Completion::Now(Ok(0));
         }
         let (commands, token) = match self.parse(&data) {
-            Ok((number, command, token)) => (Ok(vec![(number, command)]), token),
+            Ok(Invitation { commands, is_preview: true, .. }) => {
+                return self.reply.compute(data.len(), preview(self.open.clone(), commands));
+            }
+            Ok(Invitation { commands, token, .. }) => (Ok(commands), token),
             Err(refusal) => (Err(refusal), String::new()),
         };
         self.reply.submit(&self.open, data.len(), commands, move |_replies| format!("{token}\n"))
     }
+}
+
+async fn preview(open: OpenContext, commands: Vec<(usize, Command)>) -> Result<String, Refusal> {
+    let mut lines = Preview::default().run(&open, commands).await?;
+    lines.push(Line::Outcome(Outcome::Done));
+    Ok(lines.iter().map(|line| format!("{line}\n")).collect())
 }

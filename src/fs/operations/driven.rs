@@ -57,7 +57,7 @@ impl Session {
             && let ParsedLine::Command(command) =
                 parse_verb(self.verbs, &self.open.request(&self.open.server.state()), &line.attrs)?
         {
-            return command.await;
+            return Ok(command);
         }
         Err(Refusal::invalid("invalid text: write one line; read the file for its form"))
     }

@@ -6,7 +6,7 @@ mod render;
 use super::access::privacy::Readers;
 use super::core::qid::kind;
 use super::core::streams;
-use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta};
+use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta};
 use super::core::verbs::{Verb, VerbAction};
 use super::vms::backup;
 use crate::core::facts::KindFacts;
@@ -80,7 +80,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "blocks until it has ended, then gives done or failed",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::OPERATIONS,

@@ -4,7 +4,6 @@ pub(crate) mod background;
 pub(crate) mod chunks;
 mod render;
 mod requests;
-mod same_host;
 pub(crate) mod source;
 
 pub(crate) use requests::{RESTORE_USAGE, SAVE_USAGE};
@@ -21,6 +20,7 @@ use blixard_engine_state::backup::{PlanChanges, PlanSpec, Task};
 use blixard_engine_state::schedule::parse_every;
 use blixard_engine_state::{Command, ObjectKind, Permission, PlanId, PlanVerb, State};
 use blixard_fs_tree::OpenMode;
+use blixard_text::attrs::AttrLine;
 use blixard_text::time::canonical_zone;
 use blixard_text::{Attr, Refusal};
 
@@ -136,7 +136,18 @@ static OBJECT_FILES: &[FileDef] = &[
     },
 ];
 
-static CALL: CallFile = CallFile { warning: render::warning_after, ..CallFile::of(VERBS) };
+/// Whoever says where or when a plan runs is told all of its risks, and not only the new ones.
+fn repeats_risks(state: &State, lines: &[AttrLine]) -> bool {
+    // With one node, every choice of VMs has the same risk, and repeating it would tell nothing.
+    let has_other_nodes = state.nodes.iter().count() > 1;
+    lines.iter().flat_map(|line| &line.attrs).any(|attr| match attr.key.as_str() {
+        "dir" | "every" | "upkeep-every" => true,
+        "node" | "tag" | "vms" | "volumes" => has_other_nodes,
+        _ => false,
+    })
+}
+
+static CALL: CallFile = CallFile { repeats_risks, ..CallFile::of(VERBS) };
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::PLANS,

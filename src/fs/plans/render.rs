@@ -1,19 +1,15 @@
 //! Renders backup plans as text.
 
-use super::same_host;
 use crate::core::json;
 use crate::core::streams::DELETED;
 use crate::core::table::RequestContext;
-use crate::core::views::{build, cell, non_empty, owned, strings};
+use crate::core::views::{build, cell, non_empty, owned};
 use blixard_api::view;
 use blixard_engine_state::backup::Task;
-use blixard_engine_state::{AccessTarget, Permission, Plan, PlanId, State};
+use blixard_engine_state::{Plan, PlanId, State};
 use blixard_fs_tree::gone;
-use blixard_text::attrs::AttrLine;
+use blixard_risks::Object;
 use blixard_text::{Refusal, columns::Table, duration, kv::KeyValues, time::rfc3339, yes_no};
-
-/// A plan that runs more often spends most of its work on the upkeep.
-const FREQUENT_MS: u64 = 15 * 60_000;
 
 pub(super) fn plan<'a>(request: &RequestContext<'a>) -> Result<&'a Plan, Refusal> {
     request.state.plans.get(PlanId(request.object)).ok_or_else(gone)
@@ -30,55 +26,16 @@ fn state_of(plan: &Plan) -> &'static str {
     }
 }
 
-/// Finding the warning of a shared host takes a pass over all VMs, which a list does not need.
+/// Finding its risks takes a pass over all VMs, which a list does not need.
 fn whole_view(request: &RequestContext<'_>) -> Result<view::Plan, Refusal> {
     let plan = plan(request)?;
-    let mut view = view(request.state, plan);
-    view.warnings.extend(same_host::warning(request, plan));
-    view.warnings.extend(frequent_upkeep(request.state, plan));
+    let mut view = view(plan);
+    view.warnings = blixard_risks::messages(request.state, Object::Plan(plan));
     Ok(view)
 }
 
-fn frequent_upkeep(state: &State, plan: &Plan) -> Option<String> {
-    let period_ms = plan.period_ms().filter(|period_ms| *period_ms < FREQUENT_MS)?;
-    if !plan.spec.upkeep_every.is_empty() || !state.rules().saves_in_rounds() {
-        return None;
-    }
-    Some(format!(
-        "it saves the whole cluster and prunes every {}; set upkeep-every=1h to do that less often",
-        duration::print(period_ms)
-    ))
-}
-
-/// Those warnings, if one of these verbs may have caused them.
-pub(super) fn warning_after(request: &RequestContext<'_>, lines: &[AttrLine]) -> Option<String> {
-    let plan = plan(request).ok()?;
-    let has_any =
-        |keys: &[&str]| lines.iter().flat_map(|line| &line.attrs).any(|attr| keys.contains(&attr.key.as_str()));
-    // With one node, every choice of VMs has the warning, and repeating it would tell nothing.
-    let is_alone = request.state.nodes.iter().count() == 1;
-    let causes: &[&str] = if is_alone { &["dir"] } else { &["dir", "node", "tag", "vms", "volumes"] };
-    let mut warnings = Vec::new();
-    if has_any(causes) {
-        warnings.extend(same_host::warning(request, plan));
-    }
-    if has_any(&["every", "upkeep-every"]) {
-        warnings.extend(frequent_upkeep(request.state, plan));
-    }
-    (!warnings.is_empty()).then(|| warnings.join("; "))
-}
-
-fn view(state: &State, plan: &Plan) -> view::Plan {
+fn view(plan: &Plan) -> view::Plan {
     let spec = &plan.spec;
-    let mut warnings = strings(&plan.warnings);
-    warnings.extend(plan.check_has_node(state).err().map(|refusal| refusal.message));
-    if !state.may(&plan.owner, AccessTarget::Cluster, Permission::Administer) {
-        warnings.push(format!(
-            "its runs will fail, because its owner '{}' is disabled or no longer an admin; check its settings, and \
-             take it over with 'blixard plan set {}'",
-            plan.owner, plan.name
-        ));
-    }
     build!(view::Plan {
         name: plan.name.to_string(),
         state: state_of(plan).into(),
@@ -94,7 +51,6 @@ fn view(state: &State, plan: &Plan) -> view::Plan {
         owner: plan.owner.to_string(),
         key: plan.key().to_string(),
         mount: owned(plan.mount.as_deref()),
-        warnings: warnings,
         dir: spec.dir.clone(),
         node: non_empty(&spec.node),
         tag: non_empty(&spec.tag),
@@ -169,7 +125,7 @@ pub(super) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "state", "paused", "last-backup", "next-backup", "node", "dir"]);
     for plan in request.state.plans.iter() {
-        let view = view(request.state, plan);
+        let view = view(plan);
         table.row([
             view.name,
             view.state.to_string(),

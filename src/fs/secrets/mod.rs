@@ -6,7 +6,7 @@ mod value;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -51,7 +51,7 @@ static FILES: &[FileDef] = &[
         name: "status",
         content: FileContent::Live(render::key_status),
         readers: Readers::USERS,
-        help: "the cluster key's id, the nodes that have it, and the progress of a rotation",
+        help: "the cluster key's id, its nodes, its export and the progress of a rotation",
     },
     FileDef {
         number: 6,
@@ -60,7 +60,10 @@ static FILES: &[FileDef] = &[
         readers: Readers::ANYONE,
         help: "verbs for the cluster key; read it to list them",
     },
+    KEY_CALL.numbered(7),
 ];
+
+static KEY_CALL: CallFile = CallFile::immediate(KEY_VERBS);
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: new, usage };
 
@@ -93,7 +96,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::SECRETS,
@@ -138,12 +144,30 @@ static VERBS: &[Verb] = &[
     },
 ];
 
-static KEY_VERBS: &[Verb] = &[Verb {
-    name: "rotate",
-    attributes: &[],
-    help: "create a new cluster key and move every secret to it; `status` shows the progress",
-    action: VerbAction::Command(|_, _| Ok(Command::ClusterKey { verb: KeyVerb::Rotate })),
-}];
+static KEY_VERBS: &[Verb] = &[
+    Verb {
+        name: "rotate",
+        attributes: &[],
+        help: "create a new cluster key and move every secret to it; `status` shows the progress",
+        action: VerbAction::Command(|_, _| Ok(Command::ClusterKey { verb: KeyVerb::Rotate })),
+    },
+    Verb {
+        name: "exported",
+        attributes: &["keys"],
+        help: "record that the keys in keys=ID,..., by default all, are saved outside the cluster; \
+               'blixard cluster key export' does this",
+        action: VerbAction::Command(exported),
+    },
+];
+
+fn exported(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let mut ids = Vec::from_iter(request.state.secrets.keys.ids().map(str::to_owned));
+    if let Some(given) = attributes.text("keys") {
+        // Only known ids enter the log, so that a key which is pasted here by mistake does not.
+        ids.retain(|id| given.split(',').any(|listed| listed == id));
+    }
+    Ok(Command::ClusterKey { verb: KeyVerb::Exported { ids } })
+}
 
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let name = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?.name.clone();

@@ -8,7 +8,7 @@ use blixard_engine_state::secret::Secret;
 use blixard_engine_state::{SecretId, State};
 use blixard_fs_tree::gone;
 use blixard_text::url_place::UrlPlace;
-use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, time::rfc3339};
+use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, time::rfc3339, yes_no};
 
 fn key_id(secret: &Secret) -> Option<&str> {
     secret.value.as_ref().map(|value| value.data_key.key_id.as_str())
@@ -93,6 +93,7 @@ pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal
         Some(_) if states_to_move > 0 => format!("moving {states_to_move} OpenTofu states to the key"),
         _ => "none".to_owned(),
     };
+    let is_exported = keys.current().map(|id| keys.is_exported(id) && state.unexported_keys().is_empty());
     let text = KeyValues::new()
         .line("key", keys.current().unwrap_or("-"))
         .line("key-nodes", if holders.is_empty() { "-".to_owned() } else { holders.join(",") })
@@ -100,6 +101,7 @@ pub(super) fn key_status(request: &RequestContext<'_>) -> Result<String, Refusal
         .line("rotation", rotation)
         .line("secrets", state.secrets.iter().count())
         .line("locked", used_keys().filter(|id| state.secrets.is_key_lost(&state.nodes, id)).count())
+        .optional_line("exported", is_exported.map(yes_no::print))
         .optional_line("warning", request.server.key_store().and_then(|store| store.fault()));
     Ok(text.print())
 }

@@ -154,7 +154,7 @@ fn print_user(state: &State, id: u64) -> Option<String> {
 }
 
 fn inheritance_warning(state: &State, user: &str) -> Option<String> {
-    let inherited = users::inheritance::describe(state, user)?;
+    let inherited = blixard_risks::inheritance::describe(state, user)?;
     Some(format!("user {user} inherits {inherited} of a deleted user with that name"))
 }
 

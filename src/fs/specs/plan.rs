@@ -7,9 +7,10 @@ use super::document::Document;
 use super::kinds::{KINDS, Kind};
 use super::line::{Commands, Line, refused_at};
 use crate::core::handles::OpenContext;
-use blixard_api::report::WARNING_PREFIX;
+use blixard_api::report::{LOSS_PREFIX, NOTE_PREFIX, WARNING_PREFIX};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State, storage};
+use blixard_risks::{Object, Write, added_risks, losses_of, warning_line};
 use blixard_text::{Refusal, escaped, unexpanded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -81,6 +82,7 @@ impl Plan {
         if document.prunes {
             KINDS.iter().rev().try_for_each(|kind| planner.prune(kind))?;
         }
+        planner.report_losses();
         Ok(planner.plan)
     }
 }
@@ -186,6 +188,30 @@ impl<'a> Planner<'a> {
 
     fn warn(&mut self, warning: &str) {
         self.say(&format!("{WARNING_PREFIX}{warning}"));
+    }
+
+    /// Adds the losses of all steps, and the risks that they add.
+    fn report_losses(&mut self) {
+        let (before, after, user) = (&*self.before, &*self.after, &self.open.caller.user);
+        let mut seen = BTreeSet::new();
+        let mut lines = Vec::new();
+        for command in self.plan.steps.iter().flat_map(|step| &step.commands) {
+            let write = Write { before, after, user, command, created: None, is_from_spec_file: true };
+            let mut remarks = losses_of(&write);
+            // The advice for a VM has all of its risks.
+            if !matches!(command, Command::Vm { .. } | Command::Declare(Declaration::Vm { .. })) {
+                remarks.extend(added_risks(&write, false));
+            }
+            // The advice for a hook already has this risk.
+            remarks.retain(|remark| remark.name != "hook-without-secret");
+            for remark in remarks {
+                let prefix = if remark.is_loss { LOSS_PREFIX } else { NOTE_PREFIX };
+                if seen.insert(remark.message.clone()) {
+                    lines.push(format!("{prefix}{}", remark.message));
+                }
+            }
+        }
+        lines.iter().for_each(|line| self.say(line));
     }
 
     /// Adds the commands to the plan if they change the line's object.
@@ -335,7 +361,7 @@ fn advice(state: &State, kind: &Kind, name: &str) -> Option<String> {
                 .map(|changes| format!("needs a restart for {changes}"));
             let orphan =
                 state.users.named(&vm.owner).is_none().then(|| format!("belongs to '{}', who is not a user", vm.owner));
-            let warning = crate::vms::warning::of(state, vm).map(|warning| format!("has a warning: {warning}"));
+            let warning = warning_line(state, Object::Vm(vm)).map(|warning| format!("has a warning: {warning}"));
             [restart, orphan, warning].into_iter().flatten().reduce(|first, second| format!("{first}, and {second}"))
         }
         ObjectKind::Hook => {

@@ -5,7 +5,7 @@ mod render;
 use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
-use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
@@ -69,7 +69,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "blocks until the nodes have tried it, then gives its health",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::STORAGE,

@@ -19,7 +19,7 @@ pub(super) use memory::LargeStates;
 use super::access::privacy::Readers;
 use super::core::handles::FixedText;
 use super::core::qid::kind;
-use super::core::table::{BlobFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
+use super::core::table::{BlobFile, CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::tofu::TofuVerb;
@@ -105,7 +105,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
+    CALL.numbered(7),
 ];
+
+static CALL: CallFile = CallFile::immediate(verbs::VERBS);
 
 static HISTORY: Subdirectory = Subdirectory {
     number: 16,

@@ -1,13 +1,12 @@
 //! `/users`: the users, their permissions, quotas and tokens.
 
-pub(super) mod inheritance;
 pub(super) mod tokens;
 
 use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::views::{build, cell, keyword};
 use blixard_api::view;
@@ -81,7 +80,10 @@ static OBJECT_FILES: &[FileDef] = &[
         readers: Readers::ADMINS,
         help: "the user's tokens for HTTP; write `issue` or `revoke token=ID`",
     },
+    CALL.numbered(5),
 ];
+
+static CALL: CallFile = CallFile::immediate(VERBS);
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::USERS,
@@ -268,7 +270,7 @@ fn view(state: &State, user: &User) -> view::User {
         quota: resources(|resource| user.quota.limit(resource)),
         disabled: user.is_disabled,
         revoked_before: (access.revoked_before_ms > 0).then(|| rfc3339(access.revoked_before_ms)),
-        inherited: inheritance::describe(state, &user.name),
+        inherited: blixard_risks::inheritance::describe(state, &user.name),
     })
 }
 

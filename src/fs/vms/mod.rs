@@ -19,14 +19,13 @@ mod migration;
 pub(super) mod publish;
 pub(crate) mod recovery;
 mod render;
+mod repeated_risks;
 mod requests;
-mod restore_warning;
 pub(crate) mod session_log;
 mod snapshots;
 mod stats;
 pub(super) mod userdata;
 mod views;
-pub(super) mod warning;
 
 use super::access::confinement::NEW_VM_FILE;
 use super::access::privacy::Readers;
@@ -319,7 +318,8 @@ static OBJECT_FILES: &[FileDef] = &[
     },
 ];
 
-static CALL: CallFile = CallFile { verbs: VERBS, add_defaults: wake_to_stop, warning: warning::after_verbs };
+static CALL: CallFile =
+    CallFile { add_defaults: wake_to_stop, repeats_risks: repeated_risks::are_due, ..CallFile::of(VERBS) };
 
 pub(super) static KIND: KindTable = KindTable {
     number: kind::VMS,
@@ -337,7 +337,6 @@ pub(super) static KIND: KindTable = KindTable {
             ("disk_missing", &["yes", "no"]),
             ("container", &["yes", "no"]),
         ],
-        creation_warning: |state, id| warning::of(state, state.vms.get(VmId(id))?),
         ..KindFacts::of("vm")
     },
     parent: None,
@@ -352,7 +351,7 @@ pub(super) static KIND: KindTable = KindTable {
             name: vm.name.as_deref().map(str::to_owned),
             owner: Some(vm.owner.to_string()),
             changed: vm.changed,
-            changed_seq: warning::changed_seq(state, vm),
+            changed_seq: views::changed_seq(state, vm),
         })
     },
     after: |state, after| Box::new(state.vms.after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),

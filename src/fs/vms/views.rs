@@ -1,6 +1,6 @@
 //! Builds the views of a VM.
 
-use super::{devices, exposure, recovery, warning};
+use super::{devices, exposure, recovery};
 use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, non_empty, owned, strings};
 use blixard_api::view;
@@ -9,6 +9,7 @@ use blixard_engine_state::vm::file_systems::FileSystem;
 use blixard_engine_state::vm::{generation_id, kept_awake_by, next_start_with_secrets, service_state};
 use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
 use blixard_guest::service::FORGET_SHARE_ARGUMENT;
+use blixard_risks::{Object, warning_line};
 use blixard_text::time::rfc3339;
 use std::borrow::Cow;
 
@@ -132,9 +133,18 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
     }
 }
 
+/// The last entry that changed the VM, its risks, or the kept volumes that its status names.
+pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
+    let seq = blixard_risks::changed_seq(state, vm);
+    if vm.recovery.record.is_none() && state.kept_volumes(vm).next().is_none() {
+        return seq;
+    }
+    seq.max(state.directory(blixard_engine_state::ObjectKind::Volume).objects.seq)
+}
+
 /// Adds the messages that only the VM's own files have.
 pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm: &Vm) {
-    view.warning = warning::of(request.state, vm);
+    view.warning = warning_line(request.state, Object::Vm(vm));
     view.kept_volumes = recovery::kept_volumes(request.state, vm);
     view.recovery_kept = recovery::last_kept_volumes(request.state, vm);
     exposure::add_to_view(view, request, vm);

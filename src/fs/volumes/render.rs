@@ -8,7 +8,7 @@ use blixard_api::view;
 use blixard_engine_state::vm::file_systems::FileSystem;
 use blixard_engine_state::{NamedVolume, NodeId, State, VolumeId, storage};
 use blixard_fs_tree::gone;
-use blixard_guest::usage::plain_path;
+use blixard_risks::{Object, volume_file_system, warning_line};
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339, yes_no};
 
 fn node_name(state: &State, node: Option<NodeId>) -> Option<&str> {
@@ -19,19 +19,9 @@ fn volume<'a>(request: &RequestContext<'a>) -> Result<&'a NamedVolume, Refusal> 
     request.state.volumes.get(VolumeId(request.object)).ok_or_else(gone)
 }
 
-/// Guests report their file systems by path, so only a `mount=` tells which one is on this volume.
-fn file_system<'a>(state: &'a State, volume: &NamedVolume) -> Option<&'a FileSystem> {
-    let vm = state.vms.get(volume.vm?)?;
-    let serial = vm.devices.plug_of(volume.id)?.name();
-    let mount = vm.effective_spec().service.mounts.iter().find(|mount| mount.volume == serial)?;
-    let path = plain_path(&mount.path);
-    vm.power.file_systems().iter().find(|one| *one.path == *path)
-}
-
 fn view(state: &State, volume: &NamedVolume) -> view::Volume {
     let kept = volume.kept.as_ref();
-    let file_system = file_system(state, volume);
-    let full = file_system.filter(|one| one.is_full);
+    let file_system = volume_file_system(state, volume);
     build!(view::Volume {
         id: volume.id.0,
         name: volume.name.to_string(),
@@ -59,7 +49,7 @@ fn view(state: &State, volume: &NamedVolume) -> view::Volume {
         kept_since: kept.map(|kept| rfc3339(kept.at_ms)),
         awaits_node: owned(kept.filter(|_| volume.awaits_old_disk()).map(|kept| &kept.node_name)),
         used_percent: file_system.map(FileSystem::percent),
-        warning: full.map(|full| format!("{}: delete files, or raise size=", full.describe())),
+        warning: warning_line(state, Object::Volume(volume)),
     })
 }
 

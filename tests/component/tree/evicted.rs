@@ -24,6 +24,8 @@ impl Cluster {
             out_bytes: 7,
             err_bytes: 0,
             files_lost: None,
+            leftover_processes: 0,
+            oom_kills: 0,
         };
         let (job, attempt) = (JobId(id), self.engine.state().jobs.get(JobId(id)).unwrap().attempt);
         for report in [JobReport::Started { pid: 7, adapter: "process".to_owned() }, JobReport::Ended { exit }] {

@@ -56,3 +56,14 @@ async fn only_the_owner_and_admins_see_the_url() {
     let log = cluster.read("log").await;
     assert!(log.contains("hooks/new url=hidden") && !log.contains("chat.example"), "{log}");
 }
+
+#[tokio::test]
+async fn only_an_admin_gives_a_hook_to_another_user() {
+    let cluster = Cluster::new().await;
+    let owner = cluster.caller(1001);
+    cluster.write_as(&owner, "hooks/new", "url=https://chat.example/").await.unwrap();
+    assert_eq!(cluster.write_as(&owner, "hooks/1/ctl", "set owner=root").await.unwrap_err().code, Code::Denied);
+    cluster.write("hooks/1/ctl", "set owner=root events=vm.failed").await.unwrap();
+    let status = cluster.read("hooks/1/status").await;
+    assert!(status.contains("owner root\n") && status.contains("events vm.failed\n"), "{status}");
+}

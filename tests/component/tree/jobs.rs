@@ -30,6 +30,8 @@ fn ended(mode: ExitKind) -> JobReport {
         out_bytes: 7,
         err_bytes: 0,
         files_lost: None,
+        leftover_processes: 0,
+        oom_kills: 0,
     };
     JobReport::Ended { exit }
 }
@@ -54,6 +56,25 @@ async fn out_and_wait_block_unless_opened_nonblocking() {
     let expected = "state succeeded\nattempt 1\nnode alpha\nowner root\nexit code 0\ncpu 1s500ms\nmemory-peak 4096\n\
                     started 2026-01-01T00:00:00.000Z\nended 2026-01-01T00:00:02.500Z\ntook 2s500ms\nout 7\nerr 0\n";
     assert_eq!(result, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_succeeds_although_processes_were_killed_has_a_warning() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd='work & work &'").await.unwrap();
+    report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
+    let JobReport::Ended { exit } = ended(ExitKind::Code(0)) else { panic!() };
+    let exit = JobExit { leftover_processes: 2, out_of_memory: true, oom_kills: 1, ..exit };
+    report(&cluster, JobReport::Ended { exit }).await;
+    let result = cluster.read("jobs/1/result").await;
+    assert!(
+        result.starts_with("state succeeded\n") && result.contains("oom-kills 1\nleftover-processes 2\n"),
+        "{result}"
+    );
+    let view: blixard::api::view::Job = serde_json::from_str(&cluster.read("jobs/1/json").await).unwrap();
+    let warning = view.warning.unwrap();
+    assert!(warning.contains("killed 2 processes") && warning.contains("limit killed 1 process"), "{warning}");
+    assert!(result.contains(&format!("warning {warning}\n")), "{result}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

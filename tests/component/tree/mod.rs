@@ -22,6 +22,7 @@ mod privacy;
 mod quotas;
 mod recovery;
 mod replies;
+mod risks;
 mod schema;
 mod security_table;
 mod select;

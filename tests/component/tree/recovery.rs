@@ -133,6 +133,8 @@ async fn ha_restore_warns_of_its_costs_and_of_what_keeps_it_from_acting() {
     let reply = String::from_utf8(read_all(&*call).await.unwrap()).unwrap();
     assert!(reply.contains("writes since the last backup behind") && reply.contains("quorum kills the VM"), "{reply}");
 
+    // The fixture has a single voter.
+    cluster.write("risks", "accept name=failover-impossible").await.unwrap();
     add_plan(&cluster, "beside", "node=alpha every=1m").await;
     assert!(warning().await.ends_with("no backup plan on another node saves the VM"));
     add_plan(&cluster, "away", "node=beta every=daily").await;

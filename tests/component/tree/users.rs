@@ -13,7 +13,8 @@ const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: false, ap
 /// con, an operator confined to vms/1 (root's) and vms/4 (con's own). vms/3 is ann's, and root shares vms/2 with ann
 /// and vic.
 ///
-/// r: read; w: write; l: list or follow; d: delete; 0: no access; -: hidden. The first matching row applies.
+/// r: read; w: write; l: list or follow; d: delete; 0: no access; -: hidden. The first matching row applies,
+/// and a `call` has the row of its `ctl`.
 const TABLE: &str = "
 /README             r   r   r   r   r
 /version            r   r   r   r   r
@@ -25,6 +26,8 @@ const TABLE: &str = "
 /tokens             rw  rw  rw  rw  rw
 /select             rw  rw  rw  rw  rw
 /login              rw  rw  rw  rw  rw
+/risks              rw  rw  r   r   r
+/risks.json         r   r   r   r   r
 /events             rw  rw  rw  rw  rw
 /log                rw  rw  rw  rw  -
 /backup             r   0   0   0   -
@@ -45,7 +48,6 @@ const TABLE: &str = "
 /vms/events         rw  rw  rw  rw  rw
 /vms/1              ld  l   l   l   l
 /vms/1/ctl          rw  r   r   r   r
-/vms/1/call         rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
 /vms/1/vnc          rw  r   r   r   r
 /vms/1/save         rw  r   r   r   r
@@ -62,7 +64,6 @@ const TABLE: &str = "
 /vms/web            l   l   l   l   l
 /vms/2              ld  l   l   l   -
 /vms/2/ctl          rw  rw  rw  r   -
-/vms/2/call         rw  rw  rw  r   -
 /vms/2/console      rw  rw  rw  r   -
 /vms/2/vnc          rw  rw  rw  r   -
 /vms/2/save         rw  r   r   r   -
@@ -78,7 +79,6 @@ const TABLE: &str = "
 /vms/2/*            r   r   r   r   -
 /vms/3              ld  ld  l   l   -
 /vms/3/ctl          rw  rw  r   r   -
-/vms/3/call         rw  rw  r   r   -
 /vms/3/console      rw  rw  r   r   -
 /vms/3/vnc          rw  rw  r   r   -
 /vms/3/save         rw  rw  r   r   -
@@ -95,7 +95,6 @@ const TABLE: &str = "
 /vms/anns           l   l   l   l   -
 /vms/4              ld  l   l   l   ld
 /vms/4/ctl          rw  r   r   r   rw
-/vms/4/call         rw  r   r   r   rw
 /vms/4/console      rw  r   r   r   rw
 /vms/4/vnc          rw  r   r   r   rw
 /vms/4/save         rw  r   r   r   rw
@@ -114,7 +113,6 @@ const TABLE: &str = "
 /nodes/list         r   r   r   r   -
 /nodes/alpha        l   l   l   l   -
 /nodes/alpha/ctl    rw  r   r   r   -
-/nodes/alpha/call   rw  r   r   r   -
 /nodes/alpha/events rw  rw  rw  rw  -
 /nodes/alpha/leaks  r   0   0   0   -
 /nodes/alpha/recovery r 0   0   0   -
@@ -150,7 +148,6 @@ const TABLE: &str = "
 /hostdevs/new       rw  r   r   r   -
 /hostdevs/usb       ld  l   l   l   -
 /hostdevs/usb/ctl   rw  r   r   r   -
-/hostdevs/usb/call  rw  r   r   r   -
 /hostdevs/usb/*     r   r   r   r   -
 /hostdevs/*         r   r   r   r   -
 /volumes            l   l   l   l   -
@@ -332,7 +329,7 @@ async fn permissions_of_every_file_match_the_table() {
     for (path, dir, entry) in cluster.all_entries() {
         let row = rows
             .iter()
-            .find(|row| matches_pattern(row.pattern, &path))
+            .find(|row| matches_pattern(row.pattern, &path.replace("/call", "/ctl")))
             .unwrap_or_else(|| panic!("no row matches {path}"));
         assert_eq!(row.cells.len(), all_callers.len(), "{}", row.pattern);
         used.insert(row.pattern);
@@ -367,7 +364,22 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     assert_eq!(
         only(names(QidPath::ROOT, 0, 99)),
-        ["README", "version", "events", "err", "sync", "me", "schema", "login", "tokens", "select", "errors", "vms"]
+        [
+            "README",
+            "version",
+            "events",
+            "err",
+            "sync",
+            "me",
+            "schema",
+            "login",
+            "tokens",
+            "select",
+            "errors",
+            "risks",
+            "risks.json",
+            "vms"
+        ]
     );
     let vms = cluster.find("vms").unwrap();
     let visible = only(names(vms, 0, 99));

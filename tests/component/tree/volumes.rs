@@ -34,7 +34,7 @@ async fn a_full_volume_is_shown_as_soon_as_its_guest_reports_it() {
         assert_eq!(last_column, ["used", format!("{used_bytes}%").as_str(), "-"], "{list}");
         let status = cluster.read("volumes/data/status").await;
         assert!(status.contains(&format!("\nused-percent {used_bytes}\n")), "{status}");
-        assert_eq!(status.contains("is 97% full: delete files, or raise size="), is_full, "{status}");
+        assert_eq!(status.contains("is 97% full; delete files, or raise size="), is_full, "{status}");
         assert!(cluster.read("volumes/json").await.contains(&format!("\"used_percent\":{used_bytes}")));
     }
 }

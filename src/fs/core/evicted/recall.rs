@@ -3,22 +3,36 @@
 use super::fetch::{self, BATCH_JOBS_MAX};
 use crate::core::handles::{self, OpenContext, name_refused_line};
 use crate::core::server::Server;
-use blixard_engine_state::{Command, JobId, Principal, Reply};
+use blixard_engine_state::{Command, JobId, Principal, Reply, State};
 use blixard_text::{Code, Refusal};
+use std::sync::Arc;
 
 /// A further attempt is needed only if the job is evicted, or runs again, between the read and the commit.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Like [`handles::submit`], for the verbs of a ctl file.
 pub(in crate::core) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
-    let retried = lines.iter().find_map(|(_, command)| match command {
-        Command::Job { job, verb, .. } if verb.is_retry() => Some(*job),
-        _ => None,
-    });
-    match retried {
+    match retried_job(lines.iter().map(|(_, command)| command)) {
         Some(job) => open.record_error(submit_with_recall(open, job, lines).await),
         None => handles::submit(open, lines).await,
     }
+}
+
+/// The state in which to preview these commands: the present one, with the evicted jobs that they need.
+pub(in crate::core) async fn state_for(open: &OpenContext, commands: &[Command]) -> Result<Arc<State>, Refusal> {
+    let state = open.server.engine().state();
+    let Some(job) = retried_job(commands.iter()) else { return Ok(state) };
+    let Some(recall) = recall_command(&open.server, job).await? else { return Ok(state) };
+    let mut copy = State::clone(&state);
+    copy.rehearse(open.server.node(), open.principal(), recall)?;
+    Ok(Arc::new(copy))
+}
+
+fn retried_job<'c>(mut commands: impl Iterator<Item = &'c Command>) -> Option<JobId> {
+    commands.find_map(|command| match command {
+        Command::Job { job, verb, .. } if verb.is_retry() => Some(*job),
+        _ => None,
+    })
 }
 
 async fn submit_with_recall(

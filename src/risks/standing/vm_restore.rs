@@ -1,26 +1,14 @@
 //! Why `ha=restore` could not act for a VM.
 
-use blixard_engine_state::{HaPolicy, ObjectKind, State, Vm};
+use crate::warning::Warning;
+use blixard_engine_state::{State, Vm};
 use blixard_text::duration;
 
 /// `max-loss=` also has to cover a run of the plan, and the time until a dead node counts as lost.
 const MARGIN_MS: u64 = 30_000;
 
-pub(super) fn of(state: &State, vm: &Vm) -> Option<String> {
-    if vm.spec.ha != HaPolicy::Restore {
-        return None;
-    }
-    Some(format!("ha=restore may be unable to act, because {}", obstacle(state, vm)?))
-}
-
-/// The last entry that may have changed the warning without changing the VM.
-pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
-    if vm.spec.ha != HaPolicy::Restore {
-        return 0;
-    }
-    // The other VMs take the room that it would need.
-    let kinds = [ObjectKind::Plan, ObjectKind::Volume, ObjectKind::Node, ObjectKind::Vm];
-    kinds.map(|kind| state.directory(kind).objects.seq).into_iter().max().unwrap_or(0)
+pub(super) fn blocked(state: &State, vm: &Vm) -> Option<Warning> {
+    Some(Warning::without_remedy(format!("ha=restore may be unable to act, because {}", obstacle(state, vm)?)))
 }
 
 fn obstacle(state: &State, vm: &Vm) -> Option<String> {

@@ -4,7 +4,7 @@ use blixard_engine_state::State;
 use blixard_util::clock::HybridTime;
 
 /// Such as `2 VMs, 1 volume and the history`. None if no deleted user had the name.
-pub(crate) fn describe(state: &State, user: &str) -> Option<String> {
+pub fn describe(state: &State, user: &str) -> Option<String> {
     let deleted = state.users.access(user)?.issued_from;
     if deleted == HybridTime::default() {
         return None;

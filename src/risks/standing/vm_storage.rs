@@ -1,0 +1,92 @@
+//! The risks of a VM's disks and volumes.
+
+use crate::warning::Warning;
+use blixard_engine_state::operation::is_paused_for_move;
+use blixard_engine_state::{NamedVolume, SnapshotOrigin, State, Vm};
+use std::collections::BTreeSet;
+
+pub(super) fn has_volumes(vm: &Vm) -> bool {
+    vm.devices.plugs.iter().any(|plug| plug.volume().is_some())
+}
+
+pub(super) fn paused_for_move(_state: &State, vm: &Vm) -> Option<Warning> {
+    if !is_paused_for_move(vm) {
+        return None;
+    }
+    Some(Warning::without_remedy(
+        "it is paused while its disk switches to another storage, which needs its node's daemon and a quorum",
+    ))
+}
+
+pub(super) fn full_file_systems(_state: &State, vm: &Vm) -> Option<Warning> {
+    let (mut causes, mut growths) = (Vec::new(), Vec::new());
+    for full in vm.power.file_systems().iter().filter(|one| one.is_full) {
+        let is_volume = vm.effective_spec().service.mounts.iter().any(|mount| *mount.path == *full.path);
+        let growth = if is_volume {
+            "raise the size= of its volume"
+        } else if vm.boot.is_container() {
+            "raise disk= and restart"
+        } else {
+            "grow its disk and the file system"
+        };
+        causes.push(full.describe());
+        if !growths.contains(&growth) {
+            growths.push(growth);
+        }
+    }
+    if causes.is_empty() {
+        return None;
+    }
+    Some(Warning::new(causes.join(", and "), format!("delete files, or {}", growths.join(", or "))))
+}
+
+pub(super) fn unmounted_volumes(state: &State, vm: &Vm) -> Option<Warning> {
+    let dirs = state.unmounted_volumes(&vm.spec);
+    let first = dirs.first()?;
+    Some(Warning::new(
+        format!("the image's VOLUME {} has no mount, so its data goes with the VM or its image", dirs.join(" and ")),
+        format!("add mount+=VOLUME:{first}"),
+    ))
+}
+
+pub(super) fn detached_mount(_state: &State, vm: &Vm) -> Option<Warning> {
+    let mount = vm.spec.service.mounts.iter().find(|mount| !vm.devices.has_serial(&mount.volume))?;
+    let cause = format!("the volume of mount={mount} is not attached, so the service cannot start");
+    Some(Warning::new(cause, "set mount= again"))
+}
+
+pub(super) fn unsaved_kept_volume(state: &State, vm: &Vm) -> Option<Warning> {
+    let text = state.volumes.attached_to(vm).find_map(NamedVolume::unsaved_warning)?;
+    Some(Warning::without_remedy(text))
+}
+
+/// The disk has the first image and the running one beside the next.
+pub(super) fn small_disk(state: &State, vm: &Vm) -> Option<Warning> {
+    let next = vm.boot.system_image(&vm.spec).filter(|next| *next != vm.effective_spec().image)?;
+    let names = BTreeSet::from([vm.first_image(), &vm.effective_spec().image, next]);
+    let needed: u64 = names.into_iter().filter_map(|name| state.images.named(name)).map(|image| image.size_bytes).sum();
+    if vm.spec.disk_bytes >= Some(needed) {
+        return None;
+    }
+    Some(Warning::new(format!("its disk may be too small for '{next}'"), "raise disk= before the restart"))
+}
+
+/// A start succeeds all the same.
+pub(super) fn failed_write(_state: &State, vm: &Vm) -> Option<Warning> {
+    let reason = vm.operations.failed_write()?;
+    Some(Warning::new(
+        format!("the last write to its disk has failed, so it has its old data: {reason}"),
+        "write it again",
+    ))
+}
+
+pub(super) fn skipped_snapshot(_state: &State, vm: &Vm) -> Option<Warning> {
+    vm.spec.snapshot_interval_ms()?;
+    vm.operations.last.disk_job_error.as_ref()?;
+    let attempt_ms = vm.volume.last_scheduled_ms;
+    let mut scheduled = vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
+    if attempt_ms == 0 || scheduled.any(|snapshot| snapshot.created.millis() >= attempt_ms) {
+        return None;
+    }
+    Some(Warning::new("its last scheduled snapshot was not taken", "disk-job-error in its status has the reason"))
+}
