@@ -115,6 +115,8 @@ pub async fn save(client: &Cluster, store: &Store, vm: view::Vm, plan: Option<By
         saved.transfer = transfer;
     } else if vm.spec.disk().is_some() {
         note(format!("VM {label} has never started, so it has no disk to save"));
+    } else if plan.is_none() {
+        note(format!("warning: VM {label} has no disk, so the backup has only its attributes and none of its files"));
     }
     store.add_manifest(&saved.backup, manifest, cluster_ms(client).await).map(|()| saved)
 }

@@ -25,6 +25,7 @@ pub(super) enum BackupCommand {
     #[command(visible_alias = "ls")]
     List(List),
     /// Restore a VM or its missing disk from a backup, and print its number
+    #[command(arg = crate::yes::flag())]
     Restore(RestoreVm),
     /// Check every chunk of the backups in a directory; this needs no node
     Verify {

@@ -85,6 +85,9 @@ impl ConnectArgs {
         if self.has_identity_flag() && !nodes.uses_tls() {
             warn(format!("{nodes} knows you by your uid, so --identity has no effect; add --at HOST to use it"));
         }
+        if nodes.uses_tls() {
+            crate::identity_expiry::warn_if_near(options.identity.as_deref());
+        }
         job_link::remember_nodes(&nodes, &options);
         nodes
             .connect(&ClientOptions { large_messages, ..options })
@@ -111,6 +114,7 @@ pub(super) enum ClientCommand {
     #[command(flatten)]
     Vm(vms::VmCommand),
     /// Create an object and print its number
+    #[command(arg = crate::yes::flag())]
     New {
         /// The kind of object: a directory that has a `new` file, such as vms, or its singular, such as vm
         kind: String,
@@ -144,6 +148,7 @@ pub(super) enum ClientCommand {
         paths: Vec<String>,
     },
     /// Write text to a file in a single, atomic write
+    #[command(arg = crate::yes::flag())]
     Write {
         /// The file to write
         path: String,
@@ -157,6 +162,7 @@ pub(super) enum ClientCommand {
         wait: Option<WaitTimeout>,
     },
     /// Remove an object's directory from the tree
+    #[command(arg = crate::yes::flag())]
     Rm {
         /// The directory to remove
         path: String,
@@ -202,6 +208,8 @@ pub(super) enum ClientCommand {
         #[arg(long)]
         json: bool,
     },
+    /// List what may cost you data or an outage later, or accept such a risk
+    Risks(super::risks::Risks),
     /// Print your user and role, and how the node knows them
     Whoami {
         /// Print a JSON object
@@ -211,6 +219,7 @@ pub(super) enum ClientCommand {
     /// Print a one-time URL that logs a browser in to the dashboard
     Dashboard(super::dashboard::DashboardArgs),
     /// Run a command as a job, and print its number or follow its output
+    #[command(arg = crate::yes::flag())]
     Run(jobs::Run),
     /// What VMs and jobs boot: cloud images, ISOs and container images
     #[command(subcommand)]
@@ -232,6 +241,7 @@ pub(super) enum ClientCommand {
         jobs: Vec<u64>,
     },
     /// Cancel jobs
+    #[command(arg = crate::yes::flag())]
     Cancel {
         /// The job numbers
         #[arg(required = true)]
@@ -328,6 +338,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Tofu(command) => super::tofu::run(client, command).await,
         ClientCommand::Token(command) => super::token::run(client, command).await,
         ClientCommand::Dashboard(args) => super::dashboard::run(client, args).await,
+        ClientCommand::Risks(risks) => risks.run(client).await,
         ClientCommand::Sql(args) => history::sql(client, args).await,
         ClientCommand::Usage(args) => history::usage(client, args).await,
         ClientCommand::RotateKey => secret::rotate_key(client).await,

@@ -13,6 +13,7 @@ use clap::{Arg, Command, FromArgMatches, ValueHint};
 use clap_complete::engine::{PathCompleter, ValueCompleter};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, ArgValueCompleter, CompleteEnv, CompletionCandidate};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -72,6 +73,10 @@ fn add_completer(arg: Arg, parent: &str, command: &str, docs: &[AttributeDoc]) -
             arg.add(ArgValueCompleter::new(|typed: &OsStr| vms_and_snapshots(&typed.to_string_lossy(), "")))
         }
         (_, "cp", "source" | "target") => arg.add(ArgValueCompleter::new(copy_operands)),
+        ("risks", _, "name") => arg.add(ArgValueCandidates::new(risk_names)),
+        ("risks", _, "kind") => arg.add(ArgValueCandidates::new(|| {
+            Vec::from_iter(kind::KINDS.iter().map(|kind| CompletionCandidate::new(&kind.noun)))
+        })),
         (_, "logs", "job") => arg.add(ArgValueCandidates::new(|| objects("vms"))),
         ("image", "import", "name") => arg.add(ArgValueCompleter::new(import_sources)),
         (_, _, "vm" | "vms") if arg.is_positional() => arg.add(ArgValueCandidates::new(|| objects("vms"))),
@@ -104,6 +109,12 @@ fn objects(directory: &str) -> Vec<CompletionCandidate> {
     entries
         .map(|entry| CompletionCandidate::new(entry.name).hide(is_numbered && entry.qid.kind == Qid::DIRECTORY))
         .collect()
+}
+
+fn risk_names() -> Vec<CompletionCandidate> {
+    let risks = ask_node(async |client| client.risks().await.ok()).unwrap_or_default();
+    let names = BTreeSet::from_iter(risks.into_iter().map(|risk| risk.name));
+    names.into_iter().map(CompletionCandidate::new).collect()
 }
 
 fn snapshot_names(vm: &str) -> impl Iterator<Item = String> + use<> {

@@ -2,13 +2,15 @@
 
 use super::{spec_file, userdata};
 use crate::job_link::{Link, await_end};
+use crate::job_warnings::{read_ended, warn_of_end};
 use blixard_api::call::{Line, Outcome, asks_for_call_reply};
 use blixard_api::document::{CONFIRM_OFFSET, takes_document};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, print_array, print_error};
+use blixard_command::progress;
 use blixard_command::text::{print_file, quote_attribute};
-use blixard_command::{progress, warnings};
+use blixard_command::write::{Prepared, Write, confirm_all};
 use blixard_ninep::client::{ClientError, ClientFile, Follow, is_directory};
 use blixard_ninep::linux::{Attributes, mode, open};
 use blixard_ninep::{MSIZE_MAX, Qid};
@@ -58,13 +60,19 @@ pub(super) async fn new(
         }
     };
     let created = if asks_for_call_reply(text.as_bytes()) {
+        // The reply has the warnings.
+        confirm_all(client, Write::to_file(&path, text.as_bytes()), None).await?;
         create_as_call(client, kind, &text).await?
     } else {
+        let prepared = prepare(client, &path, text.as_bytes()).await?;
         let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
         let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
         print(&numbers)?;
-        warnings::after_new(client, kind, &text, &numbers).await;
-        String::from_utf8_lossy(&numbers).split_whitespace().map(|number| format!("{kind}/{number}")).collect()
+        let numbers = String::from_utf8_lossy(&numbers);
+        if let Some(prepared) = prepared {
+            prepared.report(client, &numbers).await;
+        }
+        numbers.split_whitespace().map(|number| format!("{kind}/{number}")).collect()
     };
     for object in created {
         if let Some(file) = WaitFile::open_if_requested(client, &object, wait).await? {
@@ -72,6 +80,12 @@ pub(super) async fn new(
         }
     }
     Ok(())
+}
+
+/// None for a file whose writes have no warnings.
+async fn prepare(client: &Cluster, path: &str, data: &[u8]) -> Result<Option<Prepared>, Failure> {
+    let Some(write) = Write::to_file(path, data) else { return Ok(None) };
+    write.prepare(client).await.map(Some)
 }
 
 /// Prints the reply, and returns the new paths if it ends with `done`.
@@ -92,7 +106,12 @@ async fn create_as_call(client: &Cluster, kind: &str, text: &str) -> Result<Vec<
 }
 
 pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> {
+    let prepared = Write::verb(path, "delete").prepare(client).await?;
     match client.ninep().remove(path).await {
+        Ok(()) => {
+            prepared.report(client, "").await;
+            Ok(())
+        }
         Err(error)
             if error.is_refused_with(Code::NotFound)
                 && client.ninep().stat(&format!("vms/{path}/ctl"), Follow::Last).await.is_ok() =>
@@ -101,7 +120,7 @@ pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> 
                 "'{path}' was not found: rm takes a path of the tree; to delete the VM, run 'blixard delete {path}'"
             )))
         }
-        removed => removed.map_err(at(path)),
+        Err(error) => Err(at(path)(error)),
     }
 }
 
@@ -143,6 +162,7 @@ impl WaitFile {
                 WaitSource::File(file) => file.read(0).await.map(Vec::from).map_err(at(path)),
                 WaitSource::Job(link, job) => {
                     let state = link.resuming(async |client| await_end(client, *job).await).await?;
+                    warn_of_end(&read_ended(&link.client(), *job).await);
                     Ok(format!("{state}\n").into_bytes())
                 }
             }
@@ -196,6 +216,7 @@ pub(super) async fn write(
     if data.len() > write_max {
         return Err(Failure::TooLong(write_max));
     }
+    let prepared = prepare(client, path, &data).await?;
     let file = client.ninep().open(path, flags).await.map_err(at(path))?;
     let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
     let wait_file = WaitFile::open_if_requested(client, dir, wait).await?;
@@ -209,7 +230,9 @@ pub(super) async fn write(
         "in" | "userdata" | "value" | "data" | "disk" | "routes" => file.close().await.map_err(at(path))?,
         _ => drop(file),
     }
-    warnings::after_write(client, path, &data).await;
+    if let Some(prepared) = prepared {
+        prepared.report(client, "").await;
+    }
     match wait_file {
         Some(file) => file.print_state(&[]).await,
         None => Ok(()),

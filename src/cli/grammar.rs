@@ -21,7 +21,7 @@ const GROUPS: [(&str, &str, Option<&str>); 10] = [
         "vm volume storage hostdev plan node image pool users queue hook secret tofu operation adapter",
         None,
     ),
-    ("Watching", "status top dashboard usage sql", None),
+    ("Watching", "status risks top dashboard usage sql", None),
     ("The file tree", "ls cat write new rm mount proxy", None),
     ("Running a cluster", "serve cluster doctor check-config ca token", None),
     ("This program", "whoami login context completions manpages", None),

@@ -20,7 +20,7 @@ Guests:   shell exec ssh cp logs console forward cpu share
 Copies:   snapshot clone fork migrate backup dump changes
 Jobs:     run jobs wait cancel
 Objects:  image volume secret pool node user plan, each with 'list' and more
-Cluster:  status top dashboard whoami login context cluster doctor serve
+Cluster:  status risks top dashboard whoami login context cluster doctor serve
 Files:    export diff apply for spec files; ls cat write mount for the tree
 
 'blixard COMMAND --help' explains a command, and 'blixard --help' lists all.

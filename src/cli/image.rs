@@ -7,6 +7,7 @@ use blixard_client::view::{Image, ImageState};
 use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::{is_interactive, print, print_error};
 use blixard_command::text::quote_attribute;
+use blixard_command::write::{self, Write};
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::attrs::shown;
@@ -18,6 +19,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io::{self, Read, Seek};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -50,8 +52,10 @@ const IMPORT_USAGE: &str = "blixard image import NAME [FILE | URL | -] [ATTR=VAL
 pub enum ImageCommand {
     /// Import a disk image, an ISO or a container image and wait until it is ready
     #[command(visible_alias = "create", override_usage = IMPORT_USAGE)]
+    #[command(arg = crate::yes::flag())]
     Import(Import),
     /// Delete the replaced versions of images that no VM, snapshot or job needs, and print their names
+    #[command(arg = crate::yes::flag())]
     Prune {
         /// Only those of these images; default: of all that you may change
         names: Vec<String>,
@@ -128,9 +132,11 @@ async fn prune(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     // A restored VM may have a version of an image that was never imported here.
     updated.retain(|name| before.iter().any(|image| image.name == *name));
     let mut outcome = Ok(());
-    for name in if names.is_empty() { updated } else { names.iter().cloned().collect() } {
-        match client.write(&format!("{}/ctl", directory(&name)?), "prune\n").await {
-            Err(error) if names.is_empty() && error.code() == Some(Code::Denied) => {}
+    let chosen = if names.is_empty() { updated } else { names.iter().cloned().collect() };
+    write::confirm_all(client, chosen.iter().map(|name| Write::verb(&format!("images/{name}"), "prune")), None).await?;
+    for name in chosen {
+        match write::submit(client, &directory(&name)?, "prune").await {
+            Err(error) if names.is_empty() && error.is_refused_with(Code::Denied) => {}
             Err(error) if outcome.is_ok() => outcome = Err(error),
             _ => {}
         }
@@ -142,7 +148,7 @@ async fn prune(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     if is_interactive() {
         note_kept_versions(&after, names);
     }
-    Ok(outcome?)
+    outcome
 }
 
 fn note_kept_versions(images: &[Image], names: &[String]) {
@@ -229,14 +235,14 @@ impl Import {
     async fn import(&self, client: &Cluster, directory: &str, updated: Option<&Image>) -> Result<(), Failure> {
         let (line, input) = self.request(updated)?;
         let is_from_catalogue = self.source().is_none() && !self.has_source_attribute() && updated.is_none();
-        match explained(client, write_line(client, "images/new", &line)).await {
+        match explained(client, write::create(client, "images", &line)).await {
             Err(failure) if is_from_catalogue && failure.is_refused_with(Code::NotFound) => {
                 let advice = format!("for a container image, run 'blixard image import docker://{}'", self.name);
                 return Err(Failure::Object(format!("{failure}; {advice}")));
             }
-            written => written?,
+            written => drop(written?),
         }
-        blixard_command::warnings::of_images(line.as_bytes());
+        self.note_readers();
         let path = format!("{directory}/wait");
         let wait = match client.ninep().open(&path, open::READ_ONLY).await {
             // The download has ended already. A failed one would have stayed.
@@ -245,6 +251,7 @@ impl Import {
             }
             opened => opened.map_err(at(&path))?,
         };
+        let is_unchecked = input.as_ref().is_some_and(Input::is_pipe) && !self.has("size=") && !self.has("sha256=");
         let data_path = format!("{directory}/data");
         let upload_to = match input {
             Some(input) => {
@@ -266,13 +273,43 @@ impl Import {
         };
         bar.finish_and_clear();
         match &*outcome.map_err(at(&path))? {
-            b"ready\n" => uploaded,
+            b"ready\n" => {
+                if is_unchecked {
+                    self.warn_if_raw(client).await;
+                }
+                uploaded
+            }
             b"deleted\n" => Err(self.failure("it was deleted during the import")),
             _ => {
                 let failure = self.clean_up(client, directory).await;
                 // The node knows only that the upload ended early.
                 Err(uploaded.err().filter(|error| matches!(error, Failure::LocalFile { .. })).unwrap_or(failure))
             }
+        }
+    }
+
+    /// Every other format shows where it ends.
+    async fn warn_if_raw(&self, client: &Cluster) {
+        let image: Image = client.view(&format!("images/{}", self.name)).await.unwrap_or_default();
+        if image.format.as_deref() == Some("raw") {
+            let (name, size) = (&self.name, image.virtual_size.unwrap_or(image.size));
+            blixard_command::output::warn(format!(
+                "a raw disk from a pipe looks complete even if its sender has failed; check that '{name}' should have \
+                 {size} bytes, or give sha256="
+            ));
+        }
+    }
+
+    /// Confirms who may read an image that has a snapshot's files.
+    fn note_readers(&self) {
+        let lists = self.words.iter().filter_map(|word| word.strip_prefix("users="));
+        let users = BTreeSet::from_iter(lists.flat_map(|list| list.split(',')).filter(|user| !user.is_empty()));
+        if users.is_empty() || !self.has("from=") {
+            return;
+        }
+        match Vec::from_iter(users).join(", ").as_str() {
+            "none" => print_error(format_args!("only you and admins can read '{}'", self.name)),
+            users => print_error(format_args!("only you, admins and {users} can read '{}'", self.name)),
         }
     }
 
@@ -349,6 +386,10 @@ impl Input {
         // Standard input may be a file that was partly read already.
         let size_bytes = (metadata.is_file() && path != "-").then_some(metadata.len());
         Ok(Input { path: path.into(), file, size_bytes })
+    }
+
+    fn is_pipe(&self) -> bool {
+        self.file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
     }
 
     /// Reads `count` bytes, or fewer at the end.

@@ -14,14 +14,17 @@ mod context;
 mod dashboard;
 mod dispatch;
 mod dump;
+mod exported_passwords;
 mod files;
 mod grammar;
 mod guest_access;
 mod help;
 mod history;
+mod identity_expiry;
 mod image;
 mod image_name;
 mod job_link;
+mod job_warnings;
 mod jobs;
 #[cfg_attr(not(target_os = "linux"), path = "not_linux.rs")]
 mod linux;
@@ -38,6 +41,7 @@ mod objects;
 mod pack;
 mod proxy;
 mod readable;
+mod risks;
 mod secret;
 mod spec_file;
 mod specs;
@@ -50,6 +54,7 @@ mod top;
 mod userdata;
 mod users;
 mod vms;
+mod yes;
 
 pub use client::{ConnectArgs, block_on, write};
 pub use dispatch::{RunNodeCommand, refuse_node_command};
@@ -70,7 +75,8 @@ pub fn main(run_node_command: RunNodeCommand) -> ExitCode {
     if words.get(1).and_then(|word| word.to_str()).is_some_and(|word| word == "-x" || word.starts_with("-o")) {
         words.insert(1, "ssh".into());
     }
-    let parsed = attributes::parse(spellings::normalize(words)).and_then(|matches| grammar::interpret(&matches));
+    let parsed = attributes::parse(spellings::normalize(words)).inspect(yes::record);
+    let parsed = parsed.and_then(|matches| grammar::interpret(&matches));
     dispatch::run(parsed.unwrap_or_else(|error| error.exit()), run_node_command)
 }
 

@@ -156,6 +156,7 @@ pub enum ClusterCommand {
         first: InitArgs,
     },
     /// Print a single-use join token; on the new host, run blixard cluster join TOKEN --advertise HOST
+    #[command(arg = crate::yes::flag())]
     Invite {
         /// The new node's role: voter, learner or worker
         #[arg(long, default_value = "voter")]
@@ -169,6 +170,7 @@ pub enum ClusterCommand {
     /// Create a new cluster from a backup of its state, with this host as its only node
     Restore(RestoreArgs),
     /// Change the settings of the whole cluster, which 'blixard status' shows
+    #[command(arg = crate::yes::flag())]
     Set {
         /// Settings such as domain=apps.example
         #[arg(required = true, value_name = "ATTR=VALUE")]
@@ -192,6 +194,7 @@ pub enum KeyCommand {
         data: Option<String>,
     },
     /// Create a new cluster key, and wait until every secret has moved to it
+    #[command(arg = crate::yes::flag())]
     Rotate,
 }
 
@@ -255,6 +258,7 @@ pub enum CaCommand {
         json: bool,
     },
     /// Revoke one or all of a user's certificates, whichever voter issued them, and close their connections
+    #[command(arg = crate::yes::flag())]
     Revoke {
         /// Location of the certificate authority
         #[command(flatten)]

@@ -1,11 +1,12 @@
 //! `blixard secret set`, and the client side of `blixard cluster key rotate|export`.
 
-use super::files::write_line;
 use blixard_client::Cluster;
-use blixard_client::view::{KeyStatus, Secret};
+use blixard_client::view::{KeyStatus, Plan, Secret, Vm};
+use blixard_command::consent;
 use blixard_command::failure::{Failure, at};
-use blixard_command::output::print;
+use blixard_command::output::{print, warn};
 use blixard_command::text::quote_attribute;
+use blixard_command::write;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
 use clap::Subcommand;
@@ -24,6 +25,7 @@ const EXPORT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Subcommand)]
 pub enum SecretCommand {
     /// Like set, but fail if the secret exists
+    #[command(arg = crate::yes::flag())]
     Create {
         /// The secret's name
         name: String,
@@ -33,6 +35,7 @@ pub enum SecretCommand {
         attributes: Vec<String>,
     },
     /// Create a secret or replace its value, with the exact bytes of standard input: at most 1 MiB
+    #[command(arg = crate::yes::flag())]
     Set {
         /// The secret's name; a job gets it with secret=VARIABLE:NAME
         name: String,
@@ -70,20 +73,22 @@ async fn set(client: &Cluster, name: &str, words: &[String], any_owner: bool) ->
     }
     let attributes = Vec::from_iter(words.iter().map(|word| quote_attribute(word))).join(" ");
     let value = read_value(name)?;
-    let file = match client.ninep().open(&path, open::WRITE_ONLY).await {
-        Err(error) if error.is_refused_with(Code::NotFound) => {
-            create(client, name, &attributes).await?;
-            client.ninep().open(&path, open::WRITE_ONLY).await
-        }
-        opened => opened,
-    };
-    let (file, mut offset) = (file.map_err(at(&path))?, 0);
+    let mut opened = client.ninep().open(&path, open::WRITE_ONLY).await;
+    let is_new = opened.as_ref().is_err_and(|error| error.is_refused_with(Code::NotFound));
+    if is_new {
+        create(client, name, &attributes).await?;
+        opened = client.ninep().open(&path, open::WRITE_ONLY).await;
+    }
+    let (file, mut offset) = (opened.map_err(at(&path))?, 0);
     if !any_owner {
         check_is_own(client, name).await?;
     }
+    if !is_new {
+        confirm_new_password(client, name).await?;
+    }
     if !attributes.is_empty() {
         // This comes first, so that no guest can get the new value.
-        write_line(client, &format!("secrets/{name}/ctl"), &format!("set {attributes}")).await?;
+        write::submit(client, &directory(name)?, &format!("set {attributes}")).await?;
     }
     // Between two empty writes, the value is committed whole or not at all, and the outcome is reported.
     let empty: [&[u8]; 1] = [&[]];
@@ -91,7 +96,52 @@ async fn set(client: &Cluster, name: &str, words: &[String], any_owner: bool) ->
         file.write(offset, chunk).await.map_err(at(&path))?;
         offset += chunk.len() as u64;
     }
+    if !is_new {
+        warn_of_old_value(client, name).await;
+    }
+    if is_line_with_newline(&value) && !has_hosts(client, name).await {
+        warn(format!(
+            "the value ends with a newline, which is part of the secret; if it should not be, run: printf %s \
+             \"$VALUE\" | blixard secret set {name}"
+        ));
+    }
     Ok(())
+}
+
+/// Nobody can read the old value back, and the repository does not learn the new one.
+async fn confirm_new_password(client: &Cluster, name: &str) -> Result<(), Failure> {
+    // Only admins have plans.
+    let plans: Vec<Plan> = client.list("backups").await.unwrap_or_default();
+    let mut losses = Vec::new();
+    for plan in plans.iter().filter(|plan| plan.password.as_deref() == Some(name) && plan.last_offsite.is_some()) {
+        losses.push(format!(
+            "the old value opens the off-site copy of plan '{}', and cannot be read back; the new value opens it only \
+             after 'restic key add'",
+            plan.name
+        ));
+    }
+    consent::ask_or_warn(&losses, "Replace?")
+}
+
+/// A container reads its secrets at its boot.
+async fn warn_of_old_value(client: &Cluster, name: &str) {
+    let is_secret =
+        |word: &str| word.strip_prefix("secret=").is_some_and(|list| list.split([':', ',']).any(|part| part == name));
+    let has_old_value = |vm: &Vm| vm.next_start.as_deref().unwrap_or_default().split(' ').any(is_secret);
+    let vms = client.filter_map("vms", |vm| has_old_value(&vm).then(|| vm.label())).await.unwrap_or_default();
+    if !vms.is_empty() {
+        warn(format!("these VMs keep the old value until they restart: {}", vms.join(" ")));
+    }
+}
+
+/// The gateway trims such a secret's value.
+async fn has_hosts(client: &Cluster, name: &str) -> bool {
+    client.view::<Secret>(&format!("secrets/{name}")).await.is_ok_and(|secret| !secret.hosts.is_empty())
+}
+
+/// As from `echo` or the Enter key. A text of several lines, such as a key in PEM, ends with a newline on purpose.
+fn is_line_with_newline(value: &[u8]) -> bool {
+    value.strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
 }
 
 /// All users share one set of names, so an admin who picks a taken one would hand the value to its owner.
@@ -107,10 +157,9 @@ async fn check_is_own(client: &Cluster, name: &str) -> Result<(), Failure> {
 }
 
 async fn create(client: &Cluster, name: &str, attributes: &str) -> Result<(), Failure> {
-    let file = client.ninep().open("secrets/new", open::WRITE_ONLY).await.map_err(at("secrets/new"))?;
-    match file.write(0, format!("name={name} {attributes}").as_bytes()).await {
-        Err(error) if error.is_refused_with(Code::Exists) => Ok(()),
-        written => written.map_err(at("secrets/new")),
+    match write::create(client, "secrets", &format!("name={name} {attributes}")).await {
+        Err(failure) if failure.is_refused_with(Code::Exists) => Ok(()),
+        created => created.map(drop),
     }
 }
 
@@ -161,7 +210,7 @@ pub async fn check_export(
 /// Requests a new cluster key, and waits until every secret has moved to it.
 pub(super) async fn rotate_key(client: &Cluster) -> Result<(), Failure> {
     let events = client.ninep().open("secrets/events", open::READ_ONLY).await.map_err(at("secrets/events"))?;
-    write_line(client, "secrets/ctl", "rotate").await?;
+    write::submit(client, "secrets", "rotate").await?;
     loop {
         let status: KeyStatus = client.read_fields("secrets/status").await?;
         if !status.is_rotating() {

@@ -1,11 +1,12 @@
 //! `blixard export`, `diff` and `apply`. The node does the work, in `/export` and `/apply`.
 
+use crate::exported_passwords::Passwords;
 use crate::local_files;
-use blixard_api::report::WARNING_PREFIX;
+use blixard_api::report::{LOSS_PREFIX, NOTE_PREFIX, WARNING_PREFIX};
 use blixard_client::Cluster;
+use blixard_command::consent;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{confirm, is_interactive, print};
-use blixard_command::text::cat;
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::{escaped, yes_no};
@@ -48,7 +49,7 @@ pub struct Apply {
 pub(super) async fn export(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     let is_terminal = io::stdout().is_terminal();
     if names.is_empty() && !is_terminal {
-        return cat(client, &["export".to_owned()]).await;
+        return print_whole_export(client).await;
     }
     let text = client.read("export").await?;
     let text = String::from_utf8_lossy(&text);
@@ -58,9 +59,35 @@ pub(super) async fn export(client: &Cluster, names: &[String]) -> Result<(), Fai
             escaped(name)
         )));
     }
-    let mut lines = text.lines().filter(|line| names.is_empty() || names.iter().any(|name| describes(line, name)));
-    // The values are exact, and may be other users' text.
-    lines.try_for_each(|line| print(format!("{}\n", if is_terminal { escaped(line) } else { line.into() }).as_bytes()))
+    let lines = text.lines().filter(|line| names.is_empty() || names.iter().any(|name| describes(line, name)));
+    let mut passwords = Passwords::default();
+    for line in lines {
+        passwords.look_at(line);
+        // The values are exact, and may be other users' text.
+        print(format!("{}\n", if is_terminal { escaped(line) } else { line.into() }).as_bytes())?;
+    }
+    passwords.warn();
+    Ok(())
+}
+
+/// The file may be too large to be read at once.
+async fn print_whole_export(client: &Cluster) -> Result<(), Failure> {
+    let file = client.ninep().open("export", open::READ_ONLY).await.map_err(at("export"))?;
+    let (mut offset, mut unscanned, mut passwords) = (0, Vec::new(), Passwords::default());
+    loop {
+        let part = file.read(offset).await.map_err(at("export"))?;
+        if part.is_empty() {
+            passwords.warn();
+            return Ok(());
+        }
+        print(&part)?;
+        offset += part.len() as u64;
+        unscanned.extend_from_slice(&part);
+        let whole = unscanned.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        for line in String::from_utf8_lossy(unscanned.drain(..whole).as_slice()).lines() {
+            passwords.look_at(line);
+        }
+    }
 }
 
 /// Whether the line is that of `[KIND/]NAME`.
@@ -121,23 +148,35 @@ impl Apply {
         let file = open_apply(client).await?;
         if !self.yes && (self.spec.prune || is_interactive()) {
             let report = self.spec.send(&file, &text, "diff").await?;
-            confirm_warnings(&report)?;
-            confirm_deletions(&report)?;
+            confirm_report(&report)?;
         }
         print(self.spec.send(&file, &text, "apply").await?.as_bytes())
     }
 }
 
-fn confirm_warnings(report: &str) -> Result<(), Failure> {
-    let warnings = String::from_iter(report.split_inclusive('\n').filter_map(|line| line.strip_prefix(WARNING_PREFIX)));
-    if warnings.is_empty() || !is_interactive() {
-        return Ok(());
+/// A loss is a reason to ask only a person, who gets one question for the whole report.
+fn confirm_report(report: &str) -> Result<(), Failure> {
+    let (mut losses, mut warnings, mut deletions) = (String::new(), String::new(), String::new());
+    for line in report.split_inclusive('\n').filter(|line| !line.starts_with(NOTE_PREFIX)) {
+        if let Some(loss) = line.strip_prefix(LOSS_PREFIX) {
+            losses += loss;
+        } else if let Some(warning) = line.strip_prefix(WARNING_PREFIX) {
+            warnings += warning;
+        } else if line.starts_with("delete ") {
+            deletions += line;
+        }
     }
-    confirm(&format!("{warnings}Apply all the same?"))
+    if !losses.is_empty() && consent::is_needed() {
+        let heading = if deletions.is_empty() { "" } else { "This cannot be undone:\n" };
+        return confirm(&format!("{warnings}{heading}{deletions}{losses}Apply?"));
+    }
+    if !warnings.is_empty() && is_interactive() {
+        confirm(&format!("{warnings}{losses}Apply all the same?"))?;
+    }
+    confirm_deletions(&deletions)
 }
 
-fn confirm_deletions(report: &str) -> Result<(), Failure> {
-    let deletions = String::from_iter(report.split_inclusive('\n').filter(|line| line.starts_with("delete ")));
+fn confirm_deletions(deletions: &str) -> Result<(), Failure> {
     if deletions.is_empty() {
         return Ok(());
     }

@@ -3,9 +3,8 @@
 use blixard_client::Cluster;
 use blixard_client::view::{Role, User};
 use blixard_command::failure::{Failure, at};
-use blixard_command::output::{print, print_array};
+use blixard_command::output::{print, print_array, warn};
 use blixard_command::text::quote_attribute;
-use blixard_command::warnings;
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
@@ -73,6 +72,13 @@ struct Tokens<'c> {
     is_admin: bool,
 }
 
+async fn warn_if_disabled(client: &Cluster, name: &str) {
+    let user: blixard_client::view::User = client.view(&format!("users/{name}")).await.unwrap_or_default();
+    if user.disabled {
+        warn(format!("user '{name}' is disabled, so this works only after 'blixard user enable {name}'"));
+    }
+}
+
 pub(super) async fn run(client: &Cluster, command: &TokenCommand) -> Result<(), Failure> {
     let me = client.me().await?;
     let tokens = Tokens { client, caller: me.user, is_admin: me.role == Role::Admin };
@@ -86,7 +92,10 @@ pub(super) async fn run(client: &Cluster, command: &TokenCommand) -> Result<(), 
             let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(for_user(user, &path))?;
             file.write(0, (words.join(" ") + "\n").as_bytes()).await.map_err(at(&path))?;
             let token = file.read_all().await.map_err(at(&path))?;
-            warnings::of_disabled_user(client, user).await;
+            warn_if_disabled(client, user).await;
+            if expires.is_none() && blixard_command::output::is_interactive() {
+                tokens.note_expiry(user).await;
+            }
             if *json {
                 let object = serde_json::json!({ "user": user, "token": String::from_utf8_lossy(&token).trim() });
                 return print(format!("{object}\n").as_bytes());
@@ -142,6 +151,16 @@ impl Tokens<'_> {
             }
         }
         Ok(rows)
+    }
+
+    /// Of the user's newest token.
+    async fn note_expiry(&self, user: &str) {
+        let rows = self.list(Some(user)).await.unwrap_or_default();
+        if let Some([.., expires, _]) = rows.iter().max_by_key(|[_, _, _, issued, ..]| issued)
+            && expires != "never"
+        {
+            warn(format!("the token expires at {expires}; --expires sets another lifetime"));
+        }
     }
 
     /// The error does not quote the id, which may be a token itself.

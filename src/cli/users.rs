@@ -4,7 +4,7 @@ use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, print_error};
 use blixard_command::text::quote_attribute;
-use blixard_command::warnings;
+use blixard_command::write;
 use blixard_ninep::client::{ClientError, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
@@ -122,19 +122,20 @@ pub async fn add(
         return Err(Failure::User(format!("{} exists; name another file with --out", out.display())));
     }
     let new = client.ninep().open(NEW, open::READ_WRITE).await.map_err(at(NEW))?;
+    let mut words = vec![format!("name={name}"), format!("role={role}")];
+    words.extend(uid.map(|uid| format!("uid={uid}")));
+    words.extend(attrs.iter().map(|word| quote_attribute(word)));
+    let line = words.join(" ") + "\n";
+    let prepared = write::Write::creation("users", &line).prepare(client).await?;
     let node = client.own_node().await?.local.unwrap_or_default();
     let not_created = |reason| Failure::User(format!("{reason}; user '{name}' was not created"));
     let identity = issue(args, node.ca_sha256.as_deref()).map_err(not_created)?;
     if let Some(out) = &out {
         write_private(out, &identity).map_err(|error| not_created(format!("{}: {error}", out.display())))?;
     }
-    let mut words = vec![format!("name={name}"), format!("role={role}")];
-    words.extend(uid.map(|uid| format!("uid={uid}")));
-    words.extend(attrs.iter().map(|word| quote_attribute(word)));
-    let line = words.join(" ") + "\n";
     let written = new.write(0, line.as_bytes()).await;
     if written.is_ok() {
-        warnings::after_write(client, NEW, line.as_bytes()).await;
+        prepared.report(client, "").await;
     }
     match (written, &out) {
         (Ok(()), Some(out)) => {

@@ -2,9 +2,10 @@
 
 use crate::file::{File, LineReader, terminated};
 use crate::{Cluster, Code, Error, Vm, older};
-use blixard_api::call::{Line, Outcome};
+use blixard_api::call::{Line, Outcome, REPLY_ATTRIBUTE};
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
+use blixard_text::Attr;
 use blixard_text::attrs::quote;
 use futures::future::BoxFuture;
 use std::fmt;
@@ -26,21 +27,51 @@ enum Source {
     Ended(Outcome),
 }
 
+/// How much of its reply the writer of a call wants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reading {
+    /// All of it.
+    UntilOutcome,
+    /// Only the lines that the commit has given. The call has them at once, and cannot be awaited.
+    UntilCommit,
+}
+
+impl Reading {
+    fn flags(self) -> u32 {
+        match self {
+            Reading::UntilOutcome => open::READ_WRITE,
+            Reading::UntilCommit => open::READ_WRITE | open::NONBLOCK,
+        }
+    }
+}
+
 impl Call {
     fn new(source: Source, created: Vec<String>) -> Call {
         Call { source, created, warnings: Vec::new(), has_operation: false }
     }
 
-    pub(crate) async fn start(cluster: &Cluster, directory: &str, lines: &str) -> Result<Call, Error> {
-        let file = match File::open(cluster, &format!("{directory}/call"), open::READ_WRITE).await {
-            // The node is older, an upgrade is unfinished, or this kind has no verb that takes time.
+    pub(crate) async fn start(
+        cluster: &Cluster,
+        directory: &str,
+        lines: &str,
+        reading: Reading,
+    ) -> Result<Call, Error> {
+        let file = match File::open(cluster, &format!("{directory}/call"), reading.flags()).await {
+            // The node is older, or an upgrade is unfinished.
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Unsupported)) => {
                 let older::Accepted { created, reply } = older::call(cluster, directory, &terminated(lines)).await?;
                 return Ok(Call::new(Source::Older(reply), created));
             }
             opened => opened?,
         };
-        CallFile(file).write(lines).await
+        CallFile { file, reading }.write(lines).await
+    }
+
+    /// Creates objects with `reply=call`, and does not wait until they are ready.
+    pub(crate) async fn create(cluster: &Cluster, kind: &str, lines: &str) -> Result<Call, Error> {
+        let reading = Reading::UntilCommit;
+        let file = File::open(cluster, &format!("{kind}/new"), reading.flags()).await?;
+        CallFile { file, reading }.write(&format!("{REPLY_ATTRIBUTE}=call {lines}")).await
     }
 
     /// Waits until this call's own work has taken effect. After a timeout, it can be called again.
@@ -79,13 +110,13 @@ impl Call {
         self.has_operation
     }
 
-    /// Waits for the first warnings, or else for the outcome.
+    /// Waits for more of the reply. Returns false if it is complete already.
     #[doc(hidden)]
-    pub async fn first_warnings(&mut self) -> Result<Vec<String>, Error> {
-        while self.warnings.is_empty() && !matches!(self.source, Source::Ended(_)) {
-            self.receive().await?;
+    pub async fn advance(&mut self) -> Result<bool, Error> {
+        if matches!(self.source, Source::Ended(_)) {
+            return Ok(false);
         }
-        Ok(self.warnings.clone())
+        self.receive().await.map(|()| true)
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
@@ -104,6 +135,31 @@ impl Call {
                 }
             },
         };
+        self.record(lines);
+        Ok(())
+    }
+
+    /// Reads a file that does not block, until it has no more. A failure of that does not undo the write, which may
+    /// itself have closed the connection, as a revocation does.
+    async fn read_available(file: File) -> Call {
+        let unknown = |message| Source::Ended(Outcome::Unknown { message });
+        let mut call = Call::new(unknown("the outcome was not awaited".to_owned()), Vec::new());
+        let mut reader = LineReader::new(file);
+        loop {
+            match reader.next_lines().await {
+                Ok(Some(text)) => {
+                    call.record(text.lines().filter_map(Line::parse).collect());
+                    if Outcome::of_reply(&text).is_some() {
+                        return call;
+                    }
+                }
+                Ok(None) => return call,
+                Err(error) => return Call { source: unknown(error.to_string()), ..call },
+            }
+        }
+    }
+
+    fn record(&mut self, lines: Vec<Line>) {
         for line in lines {
             match line {
                 Line::Created(path) => self.created.extend(path.rsplit('/').next().map(str::to_owned)),
@@ -113,7 +169,6 @@ impl Call {
                 _ => {}
             }
         }
-        Ok(())
     }
 }
 
@@ -124,27 +179,34 @@ impl fmt::Debug for Call {
 }
 
 /// An open `call` file. The message of its refusal comes from the file itself, so many can be written at once.
-pub struct CallFile(File);
+pub struct CallFile {
+    file: File,
+    reading: Reading,
+}
 
 impl CallFile {
     /// None after any failure. [`Vm::call`] then finds the reason, or does without the file.
-    pub async fn open(vm: &Vm) -> Option<CallFile> {
+    pub async fn open(vm: &Vm, reading: Reading) -> Option<CallFile> {
         let path = format!("{}/call", vm.directory().ok()?);
-        File::open(&vm.cluster, &path, open::READ_WRITE).await.ok().map(CallFile)
+        let file = File::open(&vm.cluster, &path, reading.flags()).await.ok()?;
+        Some(CallFile { file, reading })
     }
 
     /// Sends lines in the syntax of `ctl`. The first poll sends them, unless the connection is out of tags.
     pub async fn write(self, lines: &str) -> Result<Call, Error> {
-        let CallFile(file) = self;
+        let CallFile { file, reading } = self;
         if let Err(error) = file.raw.write(0, terminated(lines).as_bytes()).await {
             return Err(refusal(&file, error).await);
         }
-        Ok(Call::new(Source::File(Box::new(LineReader::new(file))), Vec::new()))
+        match reading {
+            Reading::UntilOutcome => Ok(Call::new(Source::File(Box::new(LineReader::new(file))), Vec::new())),
+            Reading::UntilCommit => Ok(Call::read_available(file).await),
+        }
     }
 }
 
 /// Adds the message, which the same descriptor has.
-async fn refusal(file: &File, error: ClientError) -> Error {
+pub(crate) async fn refusal(file: &File, error: ClientError) -> Error {
     let ClientError::Refused { errno } = error else { return file.error(error) };
     let reply = file.raw.read_all().await.unwrap_or_default();
     match Outcome::of_reply(&String::from_utf8_lossy(&reply)) {
@@ -163,6 +225,15 @@ pub fn line(verb: &str, attributes: &[impl AsRef<str>]) -> String {
         line += &quote_attribute(word.as_ref());
     }
     line
+}
+
+/// A parsed word, in the tree's syntax again.
+pub(crate) fn print_attribute(attr: &Attr) -> String {
+    let mark = if attr.secret { "!" } else { "" };
+    match &attr.value {
+        Some(value) => format!("{mark}{}={}", quote(&attr.key), quote(value)),
+        None => format!("{mark}{}", quote(&attr.key)),
+    }
 }
 
 /// Quotes `attr=value` in the tree's syntax.

@@ -1,8 +1,8 @@
 //! The connection to a cluster, and requests by path.
 
 use crate::file::{File, LineReader};
-use crate::internal::quote_attribute;
-use crate::{Call, Error, Events, Vm, call, listing, view};
+use crate::internal::{Reading, quote_attribute};
+use crate::{Call, Error, Events, Preview, Vm, call, listing, preview, view};
 use blixard_api::call::asks_for_call_reply;
 use blixard_api::lines;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
@@ -95,7 +95,19 @@ impl Cluster {
 
     /// Sends lines in the syntax of `ctl` to any object, as in `cluster.call("nodes/alpha", "drain")`.
     pub async fn call(&self, directory: &str, lines: &str) -> Result<Call, Error> {
-        Call::start(self, directory, lines).await
+        self.call_with(directory, lines, Reading::UntilOutcome).await
+    }
+
+    /// What [`Cluster::call`] would take away or warn of. It changes nothing, and is refused if the call would be.
+    /// A node without the file `risks` refuses every preview.
+    pub async fn preview(&self, directory: &str, lines: &str) -> Result<Preview, Error> {
+        self.preview_write(&format!("{directory}/call"), lines).await
+    }
+
+    /// The risks of the cluster and of the objects that the user can see, including the accepted ones.
+    pub async fn risks(&self) -> Result<Vec<view::Risk>, Error> {
+        let path = "risks.json";
+        serde_json::from_slice(&self.read(path).await?).map_err(|error| Error::malformed(path, error))
     }
 
     /// The events of a kind such as `vms`, of an object such as `vms/web`, or with an empty path of the whole cluster.
@@ -122,6 +134,20 @@ impl Cluster {
 impl Cluster {
     pub fn ninep(&self) -> &Client {
         &self.0
+    }
+
+    pub async fn call_with(&self, directory: &str, lines: &str, reading: Reading) -> Result<Call, Error> {
+        Call::start(self, directory, lines, reading).await
+    }
+
+    /// Like [`Cluster::create`], but the reply has the warnings too. `lines` must not start with a comment.
+    pub async fn create_as_call(&self, kind: &str, lines: &str) -> Result<Call, Error> {
+        Call::create(self, kind, lines).await
+    }
+
+    /// `path` is a `call` file, or the `new` file of a kind.
+    pub async fn preview_write(&self, path: &str, lines: &str) -> Result<Preview, Error> {
+        preview::run(self, path, lines).await
     }
 
     /// Maps the objects of a kind as they arrive, because there may be a million.

@@ -27,6 +27,7 @@ mod file;
 mod guest;
 mod listing;
 mod older;
+mod preview;
 mod vm;
 mod watch;
 
@@ -37,13 +38,14 @@ pub use cluster::Cluster;
 pub use error::Error;
 pub use events::{Event, Events};
 pub use guest::Output;
+pub use preview::Preview;
 pub use vm::Vm;
 
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::call::{CallFile, line, quote_attribute};
+    pub use crate::call::{CallFile, Reading, line, quote_attribute};
     pub use crate::guest::session::{Session, SessionFile, attribute};
     pub use crate::guest::{DOWNLOAD_SCRIPT, UPLOAD_SCRIPT, script_path};
     pub use crate::older::clock_warning;
-    pub use blixard_api::call::{RESTORE_COSTS, WARNED_ATTRIBUTES};
+    pub use blixard_api::call::{RESTORE_COSTS, WARNED_ATTRIBUTES, asks_for_call_reply};
 }

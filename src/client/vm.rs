@@ -1,8 +1,8 @@
 //! A handle for one VM, and its verbs.
 
-use crate::call::line;
+use crate::call::{Reading, line};
 use crate::file::terminated;
-use crate::{Call, Cluster, Code, Error, view};
+use crate::{Call, Cluster, Code, Error, Preview, view};
 
 /// A VM, from [`Cluster::vm`]. A name is looked up at each use and may pass to another VM; a number never does.
 #[derive(Debug, Clone)]
@@ -34,7 +34,17 @@ impl Vm {
 
     /// Sends lines in the syntax of `ctl`, such as `attach volume=data`, in one transaction.
     pub async fn call(&self, lines: &str) -> Result<Call, Error> {
-        match self.cluster.call(&self.directory()?, lines).await {
+        self.call_with(lines, Reading::UntilOutcome).await
+    }
+
+    /// What [`Vm::call`] would take away or warn of; see [`Cluster::preview`].
+    pub async fn preview(&self, lines: &str) -> Result<Preview, Error> {
+        self.cluster.preview(&self.directory()?, lines).await
+    }
+
+    #[doc(hidden)]
+    pub async fn call_with(&self, lines: &str, reading: Reading) -> Result<Call, Error> {
+        match self.cluster.call_with(&self.directory()?, lines, reading).await {
             Err(error) if error.code() == Some(Code::NotDirectory) => Err(Error::NoVm(self.name.clone())),
             called => called,
         }

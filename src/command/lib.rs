@@ -2,12 +2,16 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod consent;
 pub mod env_file;
 pub mod failure;
 pub mod kind;
+pub mod older_nodes;
 pub mod output;
 pub mod progress;
 pub mod text;
+mod typed;
 pub mod upload;
 pub mod warnings;
 pub mod wording;
+pub mod write;

@@ -18,6 +18,7 @@ pub struct Description {
     ports: Vec<String>,
     volumes: Vec<String>,
     health_check: Vec<String>,
+    dir: String,
 }
 
 impl Description {
@@ -31,6 +32,7 @@ impl Description {
             ports: within_limit(process.exposed_ports.iter().flatten().map(|(port, _)| port.clone())),
             volumes: within_limit(volumes),
             health_check: health_check(process).unwrap_or_default(),
+            dir: config.dir.chars().take(TEXT_CHARS_MAX).collect(),
         }
     }
 }

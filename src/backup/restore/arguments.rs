@@ -34,4 +34,7 @@ pub struct RestoreVm {
     /// Only verify all backups, or the one that --backup selects; this needs no node
     #[arg(long, hide = true)]
     pub(super) check: bool,
+    /// A plan's node does the work, and its client has had the question about --replace.
+    #[arg(skip)]
+    pub(super) is_confirmed: bool,
 }

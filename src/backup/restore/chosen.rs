@@ -1,6 +1,7 @@
 //! Restores the VM or volume that has been chosen, in its place or as a copy.
 
 use super::arguments::RestoreVm;
+use super::replace;
 use super::write_vm::restore_vm;
 use crate::catalog::{Catalog, SavedDisk};
 use crate::source::{Source, Wanted};
@@ -79,6 +80,9 @@ async fn restore_volume(
     let saved_name = manifest.detached_volume().map(|volume| &*volume.settings.name);
     let name = parse_name(arguments.name.as_deref().or(saved_name).unwrap_or_default());
     let name = name.map_err(|refusal| Failure::Vm(refusal.message))?;
+    if arguments.replace && !arguments.is_confirmed {
+        replace::confirm_for_volume(client, &name).await?;
+    }
     verify_chunks(store, backup, manifest, &mut ChunkSet::default())?;
     let restoring = explained(client, detached::restore(client, store, manifest, &name, arguments.replace));
     with_spinner(&format!("restoring {backup}"), restoring).await?;

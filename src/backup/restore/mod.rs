@@ -4,6 +4,7 @@ mod arguments;
 mod chosen;
 mod container;
 mod missing;
+mod replace;
 mod spec;
 mod stand_in;
 mod write_vm;
@@ -51,7 +52,7 @@ impl RestoreVm {
     }
 
     pub fn of(backup: String, name: Option<String>, replace: bool, trial: bool, attrs: Vec<String>) -> RestoreVm {
-        RestoreVm { backup: Some(backup), name, replace, trial, attrs, ..RestoreVm::default() }
+        RestoreVm { backup: Some(backup), name, replace, trial, attrs, is_confirmed: true, ..RestoreVm::default() }
     }
 
     /// Has the plan's node do the work.
@@ -69,6 +70,9 @@ impl RestoreVm {
             .backup
             .as_deref()
             .ok_or(Failure::InvalidArguments("--plan needs --backup; 'blixard backup list' shows them"))?;
+        if self.replace {
+            replace::confirm_for_plan(client, backup, self.name.as_deref()).await?;
+        }
         let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
         let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
         // An older node does not know the attribute.

@@ -2,7 +2,7 @@
 
 use super::arguments::RestoreVm;
 use super::spec::RestoreSpec;
-use super::{container, stand_in};
+use super::{container, replace, stand_in};
 use crate::manifest::{Manifest, SavedContainer};
 use crate::operation::{self, Operation, RULES_SWEEPS, has_rules};
 use crate::save::remove_bases;
@@ -150,8 +150,11 @@ impl Restore<'_> {
         let disk = size::print(disk.bytes);
         let is_chosen_by_name = self.spec.name != self.manifest.name || arguments.replace && arguments.name.is_some();
         let identity = self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name);
-        if arguments.replace {
-            self.remove_bases(identity).await?;
+        if arguments.replace
+            && let Some(vm) = self.find_replaced(identity).await?
+        {
+            replace::confirm_for_vm(&vm, &self.manifest, arguments.is_confirmed)?;
+            remove_bases(self.client, &vm).await;
         }
         let container = self.last_boot_as_json();
         let attributes = [
@@ -173,14 +176,11 @@ impl Restore<'_> {
         self.last_boot.as_ref().map(|boot| serde_json::json!(boot).to_string())
     }
 
-    async fn remove_bases(&self, identity: Option<&str>) -> Result<(), Failure> {
+    async fn find_replaced(&self, identity: Option<&str>) -> Result<Option<view::Vm>, Failure> {
         let vms = self.client.vms().await?;
         let same = vms.iter().find(|vm| identity.is_some() && vm.identity.as_deref() == identity);
         let target = same.or_else(|| vms.iter().find(|vm| vm.name.is_some() && vm.name == self.spec.name));
-        if let Some(vm) = target {
-            remove_bases(self.client, vm).await;
-        }
-        Ok(())
+        Ok(target.cloned())
     }
 
     /// The VM keeps its spec and its user data, which may be newer than the backup.
@@ -192,9 +192,6 @@ impl Restore<'_> {
         }
         self.verify()?;
         let vm = self.client.vm(id).view().await?;
-        if !operation.keeps_disk && !vm.disk_missing && !vm.snapshots.is_empty() {
-            note(format!("warning: the snapshots of VM {id} are set aside with its old disk"));
-        }
         if vm.state == view::VmState::Asleep {
             note(format!("warning: VM {id} is asleep; after the restore it stays stopped until you start it"));
         }

@@ -115,6 +115,10 @@ pub(super) async fn serve_tcp<F: Future<Output = Result<(), Failure>>>(
     let failed = |error| format!("cannot listen on {address}: {error}");
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let place = listener.local_addr().map_err(failed)?;
+    if !place.ip().to_canonical().is_loopback() {
+        let danger = format!("anybody who can connect to {place} reaches the guest without a login");
+        blixard_command::output::warn(format!("{danger}; 127.0.0.1 keeps that to this host"));
+    }
     listen::serve(&place, async || listener.accept().await, |(socket, _)| serve(socket)).await
 }
 

@@ -231,6 +231,9 @@ async fn print_new_attempts(client: &Cluster, job: &str, start: Start, printed: 
 async fn finish(client: &Cluster, job: &str, start: Start, printed: &mut Printed) -> Result<Outcome, Failure> {
     let result = read_job(client, job).await?;
     print_new_attempts(client, job, start, printed).await?;
+    for warning in crate::job_warnings::of_end(&result) {
+        printed.announce(job, &format!("warning: {}", one_line(&warning)));
+    }
     let is_complete = printed.check_complete(job, &result);
     if result.state != JobState::Succeeded {
         let error = result.error.as_deref().map(|error| format!(": {}", one_line(error))).unwrap_or_default();

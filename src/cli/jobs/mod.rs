@@ -12,13 +12,13 @@ use crate::files::write_line;
 use crate::job_link::{Link, is_disconnect};
 use blixard_client::Cluster;
 use blixard_client::view::{Job, JobState};
-use blixard_command::failure::{Failure, at};
+use blixard_command::env_file;
+use blixard_command::failure::Failure;
 use blixard_command::output::{print, print_error};
 use blixard_command::text::{cat, quote_attribute};
-use blixard_command::{env_file, warnings};
+use blixard_command::write::{self, Write};
 use blixard_ninep::client::ClientError;
 use blixard_ninep::client::error_log::{ErrorLog, explain};
-use blixard_ninep::linux::open;
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
 use follow::{EXIT_CANCELLED, Start, follow, follow_all, print_array, print_once};
@@ -123,17 +123,19 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
         None if run.stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
         None => None,
     };
+    // Ctrl-C must still end the command at its question.
+    write::confirm_all(client, [Write::creation("jobs", &line)], None).await?;
     let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
-    let file = client.ninep().open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
-    let number = file.write_and_read(line.as_bytes()).await.map_err(at("jobs/new"))?;
-    let job = String::from_utf8_lossy(&number).trim().to_owned();
+    let job = write::create(client, "jobs", &line).await?;
     let link = Link::new(client);
     let work = async {
         if !run.follow {
-            print(&number)?;
+            print(format!("{job}\n").as_bytes())?;
         }
-        warnings::after_write(client, "jobs/new", line.as_bytes()).await;
         simulated::warn(client).await;
+        if !run.sends_input() && !has("in=") {
+            crate::job_warnings::warn_of_unread_input();
+        }
         if !has("image=") && !has("vm=") {
             mistaken::warn_of_image(client, cmd).await;
         }
@@ -282,10 +284,11 @@ async fn report_refusal(client: &Cluster, done: Result<(), Failure>, before: Err
 
 /// Cancels each job. One job's failure does not affect the others.
 pub(super) async fn cancel(client: &Cluster, jobs: &[u64]) -> Result<ExitCode, Failure> {
+    write::confirm_all(client, jobs.iter().map(|job| Write::verb(&format!("jobs/{job}"), "cancel")), None).await?;
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
         let before = ErrorLog::read(client.ninep()).await;
-        let cancelled = cancel_one(client, &job.to_string()).await;
+        let cancelled = write::submit(client, &format!("jobs/{job}"), "cancel").await;
         if !report_refusal(client, cancelled, before).await? {
             code = ExitCode::FAILURE;
         }
@@ -293,6 +296,7 @@ pub(super) async fn cancel(client: &Cluster, jobs: &[u64]) -> Result<ExitCode, F
     Ok(code)
 }
 
+/// Cancels the job of this command, which needs no question.
 async fn cancel_one(client: &Cluster, job: &str) -> Result<(), Failure> {
     write_line(client, &format!("jobs/{job}/ctl"), "cancel").await
 }

@@ -9,13 +9,21 @@ use blixard_cluster::restore::{self, RestoreRequest};
 use blixard_cluster::{bootstrap, ca, key};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{exit_code, print, print_error, report, warn};
+use blixard_command::write;
 use blixard_config::ConfigFlags;
-use blixard_engine_state::rules::RULES_CALLS;
+use blixard_engine_state::rules::{RULES_CALLS, RULES_RISKS};
 use blixard_ninep::identity::Identity;
 use blixard_serve::StartOptions;
 use blixard_text::name;
+use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// A cluster without a quorum would keep the record of an export waiting.
+const RECORD_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Keeps a line of `secrets/ctl` within one small 9P message.
+const KEY_IDS_PER_WRITE: usize = 100;
 
 pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
     match command {
@@ -24,7 +32,7 @@ pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
         NodeCommand::Doctor(arguments) => exit_code(doctor::run(arguments)),
         NodeCommand::Init { name, first } => report(init(&name, &first)),
         NodeCommand::Join(arguments) => exit_code(join(arguments)),
-        NodeCommand::ExportKeys { out, data } => report(export_keys(at, data, out.as_deref())),
+        NodeCommand::ExportKeys { out, data } => exit_code(export_keys(at, data, out.as_deref())),
         NodeCommand::Restore(arguments) => report(restore(&arguments)),
         NodeCommand::FetchBackups(arguments) => {
             exit_code(blixard_backup_plans::fetch(&arguments).map_err(|failure| failure.to_string()))
@@ -58,12 +66,37 @@ fn join(JoinArgs { token, advertise, config, data, mount, node: name }: JoinArgs
     Ok(())
 }
 
-fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Result<String, String> {
+fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Result<(), String> {
     let ring = key::node_keys(&settings::data_dir(data)?)?;
     if let Some(warning) = block_on(blixard_cli::check_export(at.connect(false), |id| ring.get(id).is_some()))? {
         print_error(warning);
     }
-    key::export(&ring, out)
+    let text = key::export(&ring, out)?;
+    let mut stdout = std::io::stdout();
+    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(|error| error.to_string())?;
+    // The export is what saves a damaged cluster, so it must not depend on that cluster.
+    if let Err(reason) = block_on(record_export(at, &Vec::from_iter(ring.ids()))) {
+        warn(format!("the keys are exported, but the cluster has not recorded that: {reason}"));
+    }
+    Ok(())
+}
+
+async fn record_export(at: &ConnectArgs, ids: &[&str]) -> Result<(), String> {
+    let recording = async {
+        let client = at.connect(false).await?;
+        // An older cluster has no such record, and no risk that waits for one.
+        if client.read_fields::<view::Version>("version").await?.rules < RULES_RISKS {
+            return Ok(());
+        }
+        for some in ids.chunks(KEY_IDS_PER_WRITE) {
+            client.write("secrets/ctl", format!("exported keys={}\n", some.join(",")).as_str()).await?;
+        }
+        Ok::<(), Failure>(())
+    };
+    match tokio::time::timeout(RECORD_EXPORT_TIMEOUT, recording).await {
+        Ok(recorded) => recorded.map_err(|failure| failure.to_string()),
+        Err(_elapsed) => Err("timed out".to_owned()),
+    }
 }
 
 fn restore(arguments: &RestoreArgs) -> Result<String, String> {
@@ -99,7 +132,7 @@ async fn revoke_all(at: &ConnectArgs, user: &str) -> Result<bool, String> {
         if client.read_fields::<view::Version>("version").await?.rules < RULES_CALLS {
             return Ok(false);
         }
-        client.write(&format!("users/{user}/ctl"), "revoke cert=all\n").await?;
+        write::submit(&client, &format!("users/{user}"), "revoke cert=all").await?;
         ca::await_next_second();
         Ok::<_, Failure>(true)
     };

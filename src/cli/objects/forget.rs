@@ -1,17 +1,23 @@
 //! Names what the verb `forget` of a node or a storage gives up.
 
 use blixard_client::{Cluster, view};
+use blixard_command::consent::Question;
 use blixard_command::failure::Failure;
 use blixard_command::kind::Kind;
-use blixard_command::output::{confirm, print_error};
+use blixard_command::output::print_error;
 use std::io::{self, IsTerminal};
 
 pub(super) fn gives_up_disks(kind: &Kind, verb: &str) -> bool {
     verb == "forget" && matches!(&*kind.directory, "nodes" | "storage")
 }
 
-/// Asks on a terminal, unless the user has agreed already.
-pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], has_agreed: bool) -> Result<(), Failure> {
+/// Returns the question for a terminal, unless the user has agreed already.
+pub(super) async fn announce(
+    client: &Cluster,
+    kind: &Kind,
+    names: &[String],
+    has_agreed: bool,
+) -> Result<Option<Question>, Failure> {
     let is_named = |place: Option<&String>| place.is_some_and(|place| names.contains(place));
     let is_node = kind.directory == "nodes";
     let mut with_disks = Vec::new();
@@ -33,7 +39,9 @@ pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], ha
     let lost = client.filter_map("volumes", |volume| is_lost(&volume).then_some(volume)).await?;
     let (kept, volumes): (Vec<_>, Vec<_>) = lost.into_iter().partition(|volume| volume.kept_from.is_some());
     let names_of = |volumes: Vec<view::Volume>| Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
-    let advice = if is_node && !with_disks.is_empty() {
+    let asks = !has_agreed && io::stdin().is_terminal();
+    // Without a question, it is too late for this advice.
+    let advice = if asks && is_node && !with_disks.is_empty() {
         "\n  to bring those VMs back from their backups, run 'blixard node recover' first"
     } else {
         ""
@@ -47,13 +55,14 @@ pub(super) async fn announce(client: &Cluster, kind: &Kind, names: &[String], ha
     ]
     .concat();
     let subject = format!("{} {}", kind.noun, names.join(" "));
-    if !has_agreed && io::stdin().is_terminal() {
-        return confirm(&format!("This cannot be undone.{losses}\nForget {subject}?"));
+    if asks {
+        let facts = format!("This cannot be undone.{losses}\n");
+        return Ok(Some(Question { facts, prompt: format!("Forget {subject}?") }));
     }
     if !losses.is_empty() {
         print_error(format_args!("forgetting {subject}:{losses}"));
     }
-    Ok(())
+    Ok(None)
 }
 
 fn line(title: &str, objects: Vec<String>) -> String {

@@ -68,9 +68,7 @@ fn verb_command(kind: &Kind, verb: &VerbDoc) -> Command {
     } else if verb.name == "recover" {
         Recover::augment_args(Command::new("recover"))
     } else {
-        Verb::augment_args(Command::new(&verb.name))
-            .mut_arg("wait", |arg| arg.hide(!kind.has_wait))
-            .mut_arg("yes", |arg| arg.hide(!forget::gives_up_disks(kind, &verb.name)))
+        Verb::augment_args(Command::new(&verb.name)).mut_arg("wait", |arg| arg.hide(!kind.has_wait))
     };
     let (first, rest) = verb.help.split_at_checked(1).unwrap_or_default();
     command.about(first.to_uppercase() + rest)

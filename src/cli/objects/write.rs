@@ -1,14 +1,16 @@
 //! Creates and deletes objects, and writes verbs to them.
 
-use super::read::{Found, find_all, read_one};
-use super::{forget, hostdevs};
+use super::forget;
+use super::read::{find_all, read_one};
 use crate::files::{WaitFile, WaitTimeout};
 use blixard_client::internal::line;
 use blixard_client::{Cluster, view};
+use blixard_command::consent::Question;
 use blixard_command::failure::Failure;
 use blixard_command::kind::Kind;
-use blixard_command::output::{confirm, print, print_error, warn};
+use blixard_command::output::{print, print_error};
 use blixard_command::progress::with_spinner;
+use blixard_command::write::{self, Write};
 use blixard_command::{warnings, wording};
 use clap::Args;
 use serde::de::DeserializeOwned;
@@ -23,6 +25,7 @@ pub(crate) const SET_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKGROUND_VERBS: [&str; 3] = ["drain", "leave", "search"];
 
 #[derive(Debug, Clone, Args)]
+#[command(arg = crate::yes::flag())]
 pub(super) struct Create {
     /// Its name, and then attributes
     #[arg(required = true, value_name = "NAME | ATTR=VALUE")]
@@ -50,7 +53,7 @@ pub(super) struct Verb {
     /// Wait until the object has settled, with an optional timeout, and print its state
     #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     wait: Option<WaitTimeout>,
-    /// Do not ask before disks are given up
+    /// Do not ask before something is lost
     #[arg(short, long)]
     yes: bool,
 }
@@ -69,7 +72,7 @@ impl Create {
         if kind.attributes.iter().any(|doc| doc.name == "in") && !words.iter().any(|word| word.starts_with("in=")) {
             words.push("in=none".to_owned());
         }
-        let number = warnings::create(client, &kind.directory, &line("", &words)).await?;
+        let number = write::create(client, &kind.directory, &line("", &words)).await?;
         let name = words.iter().find_map(|word| word.strip_prefix("name=")).unwrap_or(&number);
         await_creation(client, kind, name).await?;
         if self.json {
@@ -85,12 +88,14 @@ impl Create {
 impl Delete {
     pub(super) async fn run(&self, client: &Cluster, kind: &Kind, verb: &str) -> Result<ExitCode, Failure> {
         let all = find_all(client, kind, &self.objects).await.map_err(nothing_was("deleted", self.objects.len()))?;
-        if let Some(loss) = kind.loss.as_ref().filter(|_| !self.yes) {
-            confirm_deletion(all.iter().map(|found| format!("{}, with {loss}", found.label)))?;
-        }
-        let exit_code = for_each(&all, async |found| Ok(client.call(&found.directory, verb).await.map(drop)?)).await;
-        warn_of_plans(client, kind, &all).await;
-        Ok(exit_code)
+        let question = match &kind.loss {
+            Some(loss) if !self.yes => {
+                deletion_question(all.iter().map(|found| format!("{}, with {loss}", found.label)))
+            }
+            _ => None,
+        };
+        write::confirm_all(client, all.iter().map(|found| Write::verb(&found.directory, verb)), question).await?;
+        Ok(for_each(&all, async |found| write::submit(client, &found.directory, verb).await).await)
     }
 }
 
@@ -113,43 +118,55 @@ impl Verb {
             }
             found => found?,
         };
-        if forget::gives_up_disks(kind, verb) {
-            forget::announce(client, kind, names, self.yes).await?;
-        }
-        let exit_code = for_each(&all, async |found| self.send(client, found, verb, attrs).await).await;
-        warn_of_plans(client, kind, &all).await;
-        Ok(exit_code)
+        let question = if forget::gives_up_disks(kind, verb) {
+            forget::announce(client, kind, names, self.yes).await?
+        } else {
+            None
+        };
+        let line = verb_line(verb, attrs);
+        write::confirm_all(client, all.iter().map(|found| Write::verb(&found.directory, &line)), question).await?;
+        Ok(for_each(&all, async |found| self.send(client, kind, &found.directory, verb, &line).await).await)
     }
 
-    async fn send(&self, client: &Cluster, found: &Found, verb: &str, attrs: &[String]) -> Result<(), Failure> {
-        let directory = &found.directory;
+    async fn send(
+        &self,
+        client: &Cluster,
+        kind: &Kind,
+        directory: &str,
+        verb: &str,
+        line: &str,
+    ) -> Result<(), Failure> {
         let wait_file = WaitFile::open_if_requested(client, directory, self.wait).await?;
-        let meets_hostdev = matches!(verb, "drain" | "leave") && hostdevs::is_any_held_on(client, &found.label).await;
-        let mut call = client.call(directory, &verb_line(verb, attrs)).await?;
-        if meets_hostdev {
-            hostdevs::announce_drain(&mut call).await;
+        let print_state = async || match &wait_file {
+            Some(file) => file.print_state(&[]).await,
+            None => Ok(()),
+        };
+        // Without a `wait` file, a kind has no work that outlasts the commit.
+        if BACKGROUND_VERBS.contains(&verb) || !kind.has_wait {
+            write::submit(client, directory, line).await?;
+            if wait_file.is_none() && directory.starts_with("nodes/") {
+                warn_of_remaining_vms(client, directory).await;
+            }
+            return print_state().await;
         }
-        if let Some(file) = wait_file {
-            file.print_state(&[]).await?;
-        }
-        if BACKGROUND_VERBS.contains(&verb) {
-            return Ok(());
+        let mut call = write::call(client, directory, line).await?;
+        if let Err(failure) = print_state().await {
+            warnings::print_available(&mut call).await;
+            return Err(failure);
         }
         let limit = if verb == "set" { SET_TIMEOUT } else { Duration::MAX };
         let object = wording::subject(&format!("{directory}/ctl"));
-        let outcome = with_spinner(&format!("waiting for {object}"), timeout(limit, call.wait())).await;
-        call.warnings().iter().for_each(warn);
+        let outcome = with_spinner(&format!("waiting for {object}"), timeout(limit, warnings::wait(&mut call))).await;
         let timed_out = format!("timed out: the change is recorded, but {object} does not have it yet; see its status");
         Ok(outcome.map_err(|_| Failure::Object(timed_out))??)
     }
 }
 
-async fn warn_of_plans(client: &Cluster, kind: &Kind, changed: &[Found]) {
-    if kind.directory != "users" {
-        return;
-    }
-    for user in changed {
-        warnings::of_plans_of(client, &user.label).await;
+/// The command returns before a drain has ended, and `drain && reboot` would stop those VMs.
+async fn warn_of_remaining_vms(client: &Cluster, directory: &str) {
+    let view::Node { name, vms, schedule, .. } = client.view(directory).await.unwrap_or_default();
+    if vms > 0 && schedule != view::Schedule::Drained {
+        warnings::warn_once(format!("node {name} still has {vms} of its VMs, so keep it on; --wait waits for them"));
     }
 }
 
@@ -194,13 +211,13 @@ pub(crate) fn split_operands(words: &[String]) -> (&[String], &[String]) {
     words.split_at(words.iter().take_while(|word| !word.contains('=')).count())
 }
 
-/// Asks only on a terminal.
-pub(crate) fn confirm_deletion(losses: impl Iterator<Item = String>) -> Result<(), Failure> {
+/// None without a terminal.
+pub(crate) fn deletion_question(losses: impl Iterator<Item = String>) -> Option<Question> {
     let losses = String::from_iter(losses.map(|loss| format!("  {loss}\n")));
     if losses.is_empty() || !io::stdin().is_terminal() {
-        return Ok(());
+        return None;
     }
-    confirm(&format!("This cannot be undone:\n{losses}Delete?"))
+    Some(Question { facts: format!("This cannot be undone:\n{losses}"), prompt: "Delete?".to_owned() })
 }
 
 /// One object's failure does not affect the others.
@@ -228,11 +245,11 @@ async fn await_creation(client: &Cluster, kind: &Kind, name: &str) -> Result<(),
         "storage" => settled::<view::Storage>(client, directory).await?.error,
         "backups" => {
             let plan: view::Plan = settled(client, directory).await?;
-            plan.warnings.iter().for_each(warn);
+            plan.warnings.iter().for_each(warnings::warn_of_status);
             plan.error
         }
         "hostdevs" => {
-            client.view::<view::Hostdev>(directory).await?.warnings.iter().for_each(warn);
+            client.view::<view::Hostdev>(directory).await?.warnings.iter().for_each(warnings::warn_of_status);
             None
         }
         _ => None,

@@ -8,6 +8,7 @@ use super::render;
 use super::screen::Screen;
 use crate::guest_access::OpenConsole;
 use blixard_client::Cluster;
+use blixard_client::internal::Reading;
 use blixard_command::failure::{Failure, explained};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
@@ -91,8 +92,9 @@ fn connected(feed: &Feed) -> Result<Rc<Cluster>, Failure> {
 async fn send(feed: &Feed, verb: &str, vm: Target) -> Result<Reply, Failure> {
     let client = connected(feed)?;
     // The name may have passed to another VM, but a number is never reused.
-    client.vm(vm.id).call(verb).await?;
-    Ok(Reply::Message(Message::Note(format!("{}: {verb} accepted", vm.label))))
+    let call = client.vm(vm.id).call_with(verb, Reading::UntilCommit).await?;
+    let warnings = String::from_iter(call.warnings().iter().map(|warning| format!("; {warning}")));
+    Ok(Reply::Message(Message::Note(format!("{}: {verb} accepted{warnings}", vm.label))))
 }
 
 async fn open_console(feed: &Feed, vm: Target) -> Result<Reply, Failure> {

@@ -1,6 +1,7 @@
 //! One verb for any number of VMs. All get it before the first is awaited, so that they work at once.
 
-use super::pipeline::{IN_FLIGHT_MAX, Pipeline, Reply, Target};
+use super::pipeline::{IN_FLIGHT_MAX, Order, Pipeline, Reply, Target};
+use blixard_client::internal::Reading;
 use blixard_client::{Call, Error, Vm};
 use futures::{Stream, StreamExt, stream};
 use std::hash::{BuildHasher, RandomState};
@@ -25,13 +26,15 @@ enum Pending {
 impl Batch {
     pub(super) fn new(line: &str, targets: Vec<Target>) -> Batch {
         let first_key = RandomState::new().hash_one(line);
-        let lines = targets.into_iter().enumerate().map(|(index, target)| {
+        let orders = targets.into_iter().enumerate().map(|(index, target)| {
             if index < KEPT_OPEN_MAX {
-                return (target, line.to_owned());
+                return Order { target, line: line.to_owned(), reading: Reading::UntilOutcome };
             }
-            (target, format!("{line} id=batch-{:016x}", first_key.wrapping_add(index as u64)))
+            // The repetition changes nothing, so only this reply has the warnings.
+            let line = format!("{line} id=batch-{:016x}", first_key.wrapping_add(index as u64));
+            Order { target, line, reading: Reading::UntilCommit }
         });
-        Batch { pipeline: Pipeline::new(lines), replies_seen: 0, accepted: Vec::new() }
+        Batch { pipeline: Pipeline::new(orders), replies_seen: 0, accepted: Vec::new() }
     }
 
     /// Whether the next VM has accepted the verb. None after the last.

@@ -5,6 +5,7 @@ use blixard_client::{Cluster, Error};
 use blixard_command::failure::Failure;
 use blixard_command::output::print;
 use blixard_command::text::{parse_name, parse_vm};
+use blixard_command::write;
 use blixard_text::Refusal;
 use clap::Args;
 
@@ -36,7 +37,7 @@ pub(super) async fn run(client: &Cluster, arguments: &CloneArgs) -> Result<(), F
     }
     let image = if *with_image { " with-image=yes" } else { "" };
     let from = snapshot.as_ref().map(|name| format!(" snapshot={name}")).unwrap_or_default();
-    let mut call = client.vm(source).call(&format!("clone{from} name={name}{image}")).await?;
+    let mut call = write::call_vm(client, &client.vm(source), &format!("clone{from} name={name}{image}")).await?;
     let id = wait::created(&mut call).await?;
     if !no_wait {
         match wait::outcome(&client.vm(&id), &mut call, Deadline::NEVER).await {

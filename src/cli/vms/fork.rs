@@ -6,6 +6,7 @@ use blixard_client::internal::line;
 use blixard_client::{Call, Cluster, Error, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::{print, warn};
+use blixard_command::{warnings, write};
 use clap::Args;
 use futures::future::join_all;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct Fork {
 pub(super) async fn run(client: &Cluster, fork: &Fork) -> Result<(), Failure> {
     let ids = if fork.no_wait {
         // Unlike those of a call, these forks stay if one of them fails.
-        client.create("vms", &fork.lines("", &format!("fork={}", fork.source))).await?
+        write::create(client, "vms", &fork.lines("", &format!("fork={}", fork.source))).await?
     } else {
         fork_and_wait(client, fork).await?.join("\n")
     };
@@ -52,7 +53,8 @@ pub(super) async fn run(client: &Cluster, fork: &Fork) -> Result<(), Failure> {
 async fn fork_and_wait(client: &Cluster, fork: &Fork) -> Result<Vec<String>, Failure> {
     let malformed = Failure::InvalidArguments("write VM/SNAPSHOT, as in web/nightly");
     let (source, snapshot) = fork.source.split_once('/').ok_or(malformed)?;
-    let mut call = client.vm(source).call(&fork.lines("fork", &format!("snapshot={snapshot}"))).await?;
+    let lines = fork.lines("fork", &format!("snapshot={snapshot}"));
+    let mut call = write::call_vm(client, &client.vm(source), &lines).await?;
     let ids = call.created().await?;
     // Read at once, so that a rollback spares the volumes that are attached later.
     let mut forks = Vec::new();
@@ -67,8 +69,7 @@ async fn fork_and_wait(client: &Cluster, fork: &Fork) -> Result<Vec<String>, Fai
 
 async fn await_ready(client: &Cluster, call: &mut Call, ids: &[String], deadline: Deadline) -> Result<(), Failure> {
     let last = client.vm(ids.last().cloned().unwrap_or_default());
-    let outcome = wait::with_phase(&last, deadline.run(call.wait())).await;
-    call.warnings().iter().for_each(warn);
+    let outcome = wait::with_phase(&last, deadline.run(warnings::wait(call))).await;
     outcome.transpose()?;
     // After a timeout, this explains the first fork that is not ready.
     for id in ids {

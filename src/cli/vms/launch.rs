@@ -11,7 +11,7 @@ use blixard_command::env_file;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print, print_error, warn};
 use blixard_command::text::quote_attribute;
-use blixard_command::warnings;
+use blixard_command::write;
 use blixard_text::{Code, name};
 use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
@@ -55,7 +55,7 @@ pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure
         spec.insert_str(0, "display=vnc ");
     }
     let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, &new, path)).transpose()?;
-    let id = match explained(client, warnings::create(client, "vms", &spec)).await {
+    let id = match explained(client, write::create(client, "vms", &spec)).await {
         Err(failure) if failure.is_refused_with(Code::NotFound) => return Err(add_remedy(client, &new, failure).await),
         created => created?,
     };
@@ -145,8 +145,7 @@ async fn start(client: &Cluster, id: &str, userdata: Option<&str>) -> Result<(),
         client.write(&format!("vms/{id}/userdata"), text).await?;
     }
     // The server holds this back until the user data is committed, and refuses it if that fails.
-    client.vm(id).start().await?;
-    Ok(())
+    write::submit_to_vm(client, &client.vm(id), "start").await
 }
 
 /// Deletes the VM, so that the corrected command can be run again. A VM that has ever started is kept: the start may

@@ -4,20 +4,25 @@ use super::batch::Batch;
 use super::children::Children;
 use super::describe;
 use super::group::Group;
-use super::pipeline::{Pipeline, Reply, Target};
+use super::pipeline::{Order, Pipeline, Reply, Target};
 use super::wait::{self, Deadline};
 use crate::local_files;
 use crate::objects::read::read_one;
 use crate::objects::write::{
-    NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, confirm_deletion, nothing_was, split_operands, verb_line,
+    NO_ATTRIBUTE, NO_NAME, SET_TIMEOUT, deletion_question, nothing_was, split_operands, verb_line,
 };
+use blixard_client::internal::Reading;
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
+use blixard_command::consent::Question;
 use blixard_command::env_file;
 use blixard_command::failure::Failure;
 use blixard_command::kind;
-use blixard_command::output::{confirm, is_interactive, print_error, warn};
+use blixard_command::older_nodes;
+use blixard_command::output::{is_interactive, print_error, warn};
 use blixard_command::progress::with_spinner;
+use blixard_command::warnings;
+use blixard_command::write::{self, Write};
 use clap::Args;
 use futures::StreamExt;
 use std::io::{self, IsTerminal};
@@ -42,7 +47,7 @@ pub struct Set {
     /// Add a file to a container, or replace the one at that path; may be repeated
     #[arg(long, value_name = "FILE:/PATH[:MODE][:OWNER][:rw]")]
     file: Vec<String>,
-    /// Do not ask before mount= drops a mount
+    /// Do not ask before a mount or anything else is lost
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -79,10 +84,12 @@ impl Set {
         let line = lines_for(&attrs);
         let sets_keys = attrs.iter().any(|word| word.starts_with("ssh-key"));
         let vms = select(client, names, &self.group).await.map_err(nothing_was("changed", names.len()))?;
-        if !self.yes && is_interactive() {
-            vms.iter().try_for_each(|vm| confirm_dropped_mounts(vm, &attrs))?;
-        }
-        let mut pipeline = Pipeline::new(vms.iter().map(|vm| (Target::new(client.vm(vm.id), vm), line.clone())));
+        let question =
+            if !self.yes && is_interactive() { dropped_mounts_question(client, &vms, &attrs).await } else { None };
+        write::confirm_all(client, vms.iter().map(|vm| Write::to_vm(&client.vm(vm.id), &line)), question).await?;
+        let targets = vms.iter().map(|vm| Target::new(client.vm(vm.id), vm));
+        let orders = targets.map(|target| Order { target, line: line.clone(), reading: Reading::UntilOutcome });
+        let mut pipeline = Pipeline::new(orders);
         let mut exit_code = ExitCode::SUCCESS;
         for status in &vms {
             let Some(reply) = pipeline.next().await else { break };
@@ -109,16 +116,26 @@ async fn await_change(reply: Reply, limit: Duration) -> Result<(), Failure> {
 }
 
 /// The service would start on an empty directory.
-fn confirm_dropped_mounts(vm: &view::Vm, attrs: &[String]) -> Result<(), Failure> {
+async fn dropped_mounts_question(client: &Cluster, vms: &[view::Vm], attrs: &[String]) -> Option<Question> {
+    let facts = String::from_iter(vms.iter().filter_map(|vm| describe_dropped_mounts(vm, attrs)));
+    if facts.is_empty() {
+        return None;
+    }
+    // A newer node names the mounts itself, among the losses.
+    let facts = if older_nodes::is_older(client).await { facts } else { String::new() };
+    Some(Question { facts, prompt: "Drop?".to_owned() })
+}
+
+fn describe_dropped_mounts(vm: &view::Vm, attrs: &[String]) -> Option<String> {
     let given = Vec::from_iter(attrs.iter().filter_map(|word| word.strip_prefix("mount=")));
     let mut dropped = vm.spec.mounts();
     // A mount starts with its volume and its path.
     dropped.retain(|old| !given.iter().any(|new| new.split(':').take(2).eq(old.split(':').take(2))));
     if given.is_empty() || dropped.is_empty() {
-        return Ok(());
+        return None;
     }
     let dropped = blixard_text::one_line(&dropped.join(", ")).to_string();
-    confirm(&format!("mount= drops {dropped} from {}; mount+= adds to the list.\nDrop?", vm.label()))
+    Some(format!("mount= drops {dropped} from {}; mount+= adds to the list.\n", vm.label()))
 }
 
 impl Delete {
@@ -129,29 +146,36 @@ impl Delete {
         for vm in &vms {
             families.push((vm, Children::of(client, vm).await?));
         }
+        let mut question = None;
         if !self.yes && !vms.is_empty() {
             if self.group.is_given() && !io::stdin().is_terminal() {
                 return Err(Failure::InvalidArguments("without a terminal, --all and --tag need --yes"));
             }
-            confirm_deletion(
-                families.iter().map(|(vm, children)| describe::loss(vm, self.volumes) + &children.fate()),
-            )?;
+            let losses = families.iter().map(|(vm, children)| describe::loss(vm, self.volumes) + &children.fate());
+            question = deletion_question(losses);
         }
+        write::confirm_all(client, vms.iter().map(|vm| Write::to_vm(&client.vm(vm.id), &self.line())), question)
+            .await?;
         // Children first, because they would be gone after their parent.
         families.sort_by_key(|(_, children)| children.vms.len());
         Ok(self.delete(client, &families).await)
     }
 
-    async fn delete(&self, client: &Cluster, families: &[(&view::Vm, Children)]) -> ExitCode {
+    /// The line for `call`.
+    fn line(&self) -> String {
         let force = if self.force { " force=yes" } else { "" };
         let volumes = if self.volumes { " volumes=yes" } else { "" };
+        format!("delete{force}{volumes}")
+    }
+
+    async fn delete(&self, client: &Cluster, families: &[(&view::Vm, Children)]) -> ExitCode {
         let mut targets = Vec::new();
         for (vm, children) in families {
             let mut target = Target::new(client.vm(vm.id), vm);
             target.related.extend(children.vms.iter().map(view::Vm::label));
             targets.push(target);
         }
-        let mut batch = Batch::new(&format!("delete{force}{volumes}"), targets);
+        let mut batch = Batch::new(&self.line(), targets);
         let mut accepted = Vec::new();
         for family in families {
             match batch.next_reply().await {
@@ -192,7 +216,7 @@ enum Deletion {
 }
 
 async fn await_deletion(vm: &Vm, call: Result<Call, Error>, deadline: Deadline) -> Result<Deletion, Failure> {
-    let reason = match deadline.run(async { call?.wait().await }).await {
+    let reason = match deadline.run(async { warnings::wait(&mut call?).await }).await {
         Some(Ok(())) => return Ok(Deletion::Complete),
         None | Some(Err(Error::Unknown { .. })) => {
             format!("it will be once it has stopped; 'blixard set {} protect=yes' keeps it", vm.name())

@@ -3,9 +3,11 @@
 use blixard_client::view::{self, MigrationPhase, VmState};
 use blixard_client::{Cluster, Error, Vm};
 use blixard_command::failure::{Failure, explained};
-use blixard_command::output::{print, warn};
+use blixard_command::output::print;
 use blixard_command::progress::Spinner;
 use blixard_command::text::{parse_name, parse_vm};
+use blixard_command::warnings;
+use blixard_command::write::{self, Write};
 use blixard_text::size;
 use clap::Args;
 use std::process::ExitCode;
@@ -45,29 +47,36 @@ pub(super) async fn run(client: &Cluster, arguments: &Migrate) -> Result<ExitCod
         (None, _) => return Err(Failure::InvalidArguments("to move several VMs, name their node with --to")),
     };
     let vms = Vec::from_iter([&arguments.vm].into_iter().chain(further));
-    Ok(for_each(&vms, async |vm| {
-        explained(client, migrate(&client.vm(vm), target.map(String::as_str), arguments)).await
-    })
-    .await)
+    let line = arguments.line(target.map(String::as_str));
+    write::confirm_all(client, vms.iter().map(|vm| Write::to_vm(&client.vm(vm), &line)), None).await?;
+    Ok(for_each(&vms, async |vm| explained(client, migrate(client, &client.vm(vm), &line, arguments)).await).await)
 }
 
-async fn migrate(vm: &Vm, target: Option<&str>, arguments: &Migrate) -> Result<(), Failure> {
-    let Migrate { bandwidth, no_wait, cancel, .. } = arguments;
-    if *cancel {
-        return Ok(vm.call("migrate-cancel").await?.wait().await?);
+impl Migrate {
+    /// The line for `call`.
+    fn line(&self, target: Option<&str>) -> String {
+        if self.cancel {
+            return "migrate-cancel".to_owned();
+        }
+        let node = target.map(|node| format!(" node={node}")).unwrap_or_default();
+        let bandwidth = self.bandwidth.map(|bytes| format!(" bandwidth={}", size::print(bytes))).unwrap_or_default();
+        format!("migrate{node}{bandwidth}")
     }
-    let node = target.map(|node| format!(" node={node}")).unwrap_or_default();
-    let bandwidth = bandwidth.map(|bytes| format!(" bandwidth={}", size::print(bytes))).unwrap_or_default();
+}
+
+async fn migrate(client: &Cluster, vm: &Vm, line: &str, arguments: &Migrate) -> Result<(), Failure> {
+    if arguments.cancel {
+        return Ok(warnings::wait(&mut write::call_vm(client, vm, line).await?).await?);
+    }
     let source = vm.view().await?.node.unwrap_or_default();
-    let mut call = vm.call(&format!("migrate{node}{bandwidth}")).await?;
-    if *no_wait {
-        return Ok(());
+    if arguments.no_wait {
+        return write::submit_to_vm(client, vm, line).await;
     }
+    let mut call = write::call_vm(client, vm, line).await?;
     let outcome = tokio::select! {
-        outcome = call.wait() => outcome,
+        outcome = warnings::wait(&mut call) => outcome,
         Err(failure) = show_progress(vm) => return Err(failure),
     };
-    call.warnings().iter().for_each(warn);
     let status = vm.view().await?;
     match outcome {
         Ok(()) => print(format!("{}\n", status.node.unwrap_or_default()).as_bytes()),

@@ -22,6 +22,7 @@ mod wait;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::text::{parse_name, parse_vm};
+use blixard_command::{warnings, write};
 use blixard_text::{Refusal, duration};
 use clap::Subcommand;
 use power::Goal;
@@ -46,24 +47,34 @@ pub enum VmCommand {
     Delete(manage::Delete),
     /// Create a VM, start it, print its number and wait until its guest is ready
     #[command(override_usage = "blixard launch [OPTIONS] IMAGE NAME [ATTR=VALUE]... [-- ARGUMENT...]")]
+    #[command(arg = crate::yes::flag())]
     Launch(Box<launch::Launch>),
     /// Start VMs and wait until they run
+    #[command(arg = crate::yes::flag())]
     Start(power::Start),
     /// Shut VMs down and wait until they have stopped
+    #[command(arg = crate::yes::flag())]
     Stop(power::Stop),
     /// Shut VMs down, start them again and wait until they run
+    #[command(arg = crate::yes::flag())]
     Restart(power::Start),
     /// Give the VMs of containers the newest version of their images, after a snapshot, and wait for their checks
+    #[command(arg = crate::yes::flag())]
     Update(update::Update),
     /// Stop VMs at once, without a shutdown of the guest
+    #[command(arg = crate::yes::flag())]
     Kill(power::Targets),
     /// Stop the CPUs of VMs, which keep their memory
+    #[command(arg = crate::yes::flag())]
     Pause(power::Targets),
     /// Save the memory of VMs to disk, and free it
+    #[command(arg = crate::yes::flag())]
     Suspend(power::Targets),
     /// Let paused or suspended VMs run again
+    #[command(arg = crate::yes::flag())]
     Resume(power::Targets),
     /// Give a VM another name
+    #[command(arg = crate::yes::flag())]
     Rename {
         /// The VM's name or number
         #[arg(value_parser = parse_vm)]
@@ -77,15 +88,19 @@ pub enum VmCommand {
     Backup(blixard_backup::save::Backup),
     /// The same as 'backup restore'
     #[command(hide = true)]
+    #[command(arg = crate::yes::flag())]
     RestoreVm(blixard_backup::restore::RestoreVm),
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Copy a VM or a snapshot to a new, stopped VM, and print its number
+    #[command(arg = crate::yes::flag())]
     Clone(clone::CloneArgs),
     /// Start copies of a snapshot with memory, and print their numbers
+    #[command(arg = crate::yes::flag())]
     Fork(fork::Fork),
     /// Move VMs to another node without stopping them, and print that node
+    #[command(arg = crate::yes::flag())]
     Migrate(migrate::Migrate),
 }
 
@@ -112,7 +127,7 @@ pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, 
         VmCommand::Fork(arguments) => fork::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Resume(targets) => power::run(client, "resume", targets, Goal::Running).await,
         VmCommand::Rename { vm, name } => {
-            client.vm(vm).set(&[&format!("name={name}")]).await?.wait().await?;
+            warnings::wait(&mut write::call_vm(client, &client.vm(vm), &format!("set name={name}")).await?).await?;
             Ok(ExitCode::SUCCESS)
         }
         VmCommand::Kill(targets) => power::run(client, "kill", targets, Goal::Stopped).await,

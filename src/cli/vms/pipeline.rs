@@ -1,7 +1,8 @@
 //! Pipelining: several verbs are in flight at once, so that the cluster commits them together.
 
-use blixard_client::internal::CallFile;
+use blixard_client::internal::{CallFile, Reading};
 use blixard_client::{Call, Cluster, Error, Vm, view};
+use blixard_command::warnings;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use std::collections::{BTreeSet, VecDeque};
@@ -73,10 +74,23 @@ pub(super) fn dependents_last(mut targets: Vec<Target>) -> Vec<Target> {
 /// The writes leave in order, and a node commits them in that order unless one has to wait. 9P promises no order,
 /// though, so related VMs never share a window.
 pub(super) struct Pipeline {
-    waiting: VecDeque<(Target, String)>,
+    waiting: VecDeque<Order>,
     /// The unsent part of the window. None stands for a `call` file that could not be opened.
-    window: VecDeque<(Vm, String, Option<CallFile>)>,
+    window: VecDeque<(Order, Option<CallFile>)>,
     replies: VecDeque<Reply>,
+}
+
+/// A VM's line.
+pub(super) struct Order {
+    pub(super) target: Target,
+    pub(super) line: String,
+    pub(super) reading: Reading,
+}
+
+impl Order {
+    fn into_reply(self, call: Result<Call, Error>) -> Reply {
+        Reply { vm: self.target.vm, line: self.line, call }
+    }
 }
 
 /// Whether the cluster has accepted a VM's line.
@@ -87,11 +101,11 @@ pub(super) struct Reply {
 }
 
 impl Pipeline {
-    pub(super) fn new(lines: impl IntoIterator<Item = (Target, String)>) -> Pipeline {
-        Pipeline { waiting: VecDeque::from_iter(lines), window: VecDeque::new(), replies: VecDeque::new() }
+    pub(super) fn new(orders: impl IntoIterator<Item = Order>) -> Pipeline {
+        Pipeline { waiting: VecDeque::from_iter(orders), window: VecDeque::new(), replies: VecDeque::new() }
     }
 
-    /// One reply for each line, in their order.
+    /// One reply for each line, in their order. Prints the warnings of a call that will not be awaited.
     pub(super) async fn next(&mut self) -> Option<Reply> {
         if self.replies.is_empty() {
             if self.window.is_empty() {
@@ -99,24 +113,28 @@ impl Pipeline {
             }
             self.send_from_window().await;
         }
-        self.replies.pop_front()
+        let reply = self.replies.pop_front()?;
+        if let Ok(call) = &reply.call {
+            warnings::print(call);
+        }
+        Some(reply)
     }
 
     /// A name takes more round trips to open than a number, so all files are opened before the first write.
     async fn open_window(&mut self) {
-        let mut lines: Vec<(Target, String)> = Vec::new();
-        while lines.len() < IN_FLIGHT_MAX
+        let mut orders: Vec<Order> = Vec::new();
+        while orders.len() < IN_FLIGHT_MAX
             && let Some(next) = self.waiting.pop_front()
         {
-            if lines.iter().any(|(earlier, _)| earlier.is_related_to(&next.0)) {
+            if orders.iter().any(|earlier| earlier.target.is_related_to(&next.target)) {
                 self.waiting.push_front(next);
                 break;
             }
-            lines.push(next);
+            orders.push(next);
         }
-        let opens = lines.into_iter().map(async |(target, line)| {
-            let file = CallFile::open(&target.vm).await;
-            (target.vm, line, file)
+        let opens = orders.into_iter().map(async |order| {
+            let file = CallFile::open(&order.target.vm, order.reading).await;
+            (order, file)
         });
         self.window = join_all(opens).await.into();
     }
@@ -124,17 +142,21 @@ impl Pipeline {
     /// Sends the lines before the first VM without a `call` file, or else that VM's line.
     async fn send_from_window(&mut self) {
         let mut writes = Vec::new();
-        while let Some((vm, line, file)) = self.window.pop_front() {
+        while let Some((order, file)) = self.window.pop_front() {
             match file {
-                Some(file) => writes.push(async move { Reply { call: file.write(&line).await, vm, line } }),
+                Some(file) => writes.push(async move {
+                    let call = file.write(&order.line).await;
+                    order.into_reply(call)
+                }),
                 // A refused open, and `ctl` on an older node, leave their messages in the connection's `err`. A
                 // message there can be matched with its request only while no other is in flight.
                 None if writes.is_empty() => {
-                    self.replies.push_back(Reply { call: vm.call(&line).await, vm, line });
+                    let call = order.target.vm.call_with(&order.line, order.reading).await;
+                    self.replies.push_back(order.into_reply(call));
                     return;
                 }
                 None => {
-                    self.window.push_front((vm, line, None));
+                    self.window.push_front((order, None));
                     break;
                 }
             }

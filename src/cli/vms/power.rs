@@ -2,14 +2,17 @@
 
 use super::batch::Batch;
 use super::group::Group;
-use super::pipeline::{Pipeline, Target, dependents_first};
+use super::pipeline::{Order, Pipeline, Target, dependents_first};
 use super::wait::{self, Deadline};
 use super::{parse_duration, print_duration};
+use blixard_client::internal::Reading;
 use blixard_client::view::{self, VmState};
 use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::failure::Failure;
-use blixard_command::output::{print, print_error, warn};
+use blixard_command::output::{print, print_error};
 use blixard_command::text::parse_vm;
+use blixard_command::warnings::warn_once;
+use blixard_command::write::{self, Write};
 use clap::Args;
 use futures::StreamExt;
 use std::process::ExitCode;
@@ -92,8 +95,10 @@ pub(super) async fn run(client: &Cluster, line: &str, targets: &Targets, goal: G
     if goal == Goal::Stopped || line == "restart" {
         all = dependents_first(all);
     }
+    write::confirm_all(client, all.iter().map(|target| Write::to_vm(&target.vm, line)), None).await?;
     if targets.no_wait {
-        let mut pipeline = Pipeline::new(all.into_iter().map(|target| (target, line.to_owned())));
+        let order = |target| Order { target, line: line.to_owned(), reading: Reading::UntilCommit };
+        let mut pipeline = Pipeline::new(all.into_iter().map(order));
         while let Some(reply) = pipeline.next().await {
             if let Err(error) = reply.call {
                 fail(error.into());
@@ -116,7 +121,7 @@ pub(super) async fn run(client: &Cluster, line: &str, targets: &Targets, goal: G
     let mut results = std::pin::pin!(batch.results(&finish));
     for vm in &vms {
         let Some((outcome, warnings)) = wait::with_phase(vm, results.next()).await else { break };
-        warnings.iter().for_each(warn);
+        warnings.iter().for_each(warn_once);
         if let Some(Err(Error::NotReady(status))) = &outcome
             && goal == Goal::Healthy
             && status.health.is_none()

@@ -5,10 +5,11 @@ use super::wait::{self, Deadline};
 use crate::objects::layout::Layout;
 use crate::readable::print_file;
 use blixard_client::view::{SnapshotState, VmState};
-use blixard_client::{Call, Cluster, view};
+use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::{is_interactive, offer, print, print_array, warn};
 use blixard_command::text::{parse_name, parse_vm};
+use blixard_command::write;
 use clap::{Args, Subcommand};
 use serde::Deserialize;
 use serde_json::Value;
@@ -17,6 +18,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Subcommand)]
 pub enum SnapshotCommand {
     /// Take a snapshot of a VM's disk and print its name
+    #[command(arg = crate::yes::flag())]
     Create {
         #[command(flatten)]
         target: Target,
@@ -57,6 +59,7 @@ pub enum SnapshotCommand {
     },
     /// Give a VM's disk the contents of a snapshot; a running VM is killed and started again
     #[command(visible_alias = "restore")]
+    #[command(arg = crate::yes::flag())]
     Revert {
         #[command(flatten)]
         target: Target,
@@ -69,6 +72,7 @@ pub enum SnapshotCommand {
     },
     /// Remove a snapshot; the disk and the other snapshots keep their contents
     #[command(visible_alias = "delete")]
+    #[command(arg = crate::yes::flag())]
     Rm {
         #[command(flatten)]
         target: Target,
@@ -107,9 +111,7 @@ pub(super) async fn run(client: &Cluster, command: &SnapshotCommand) -> Result<(
         }
         SnapshotCommand::Show { vm, name, json: true } => print_json(client, vm, name).await,
         SnapshotCommand::Revert { target, name, with_image } => revert(client, target, name, *with_image).await,
-        SnapshotCommand::Rm { target, name } => {
-            target.finish(client, &mut client.vm(&target.vm).remove_snapshot(name).await?).await
-        }
+        SnapshotCommand::Rm { target, name } => target.send(client, &format!("remove-snapshot name={name}")).await,
     }
 }
 
@@ -125,8 +127,10 @@ async fn create(client: &Cluster, target: &Target, name: Option<&str>, memory: b
     let verb = if memory { "snapshot memory=yes" } else { "snapshot" };
     let name = name.map(|name| format!(" name={name}")).unwrap_or_default();
     let vm = client.vm(&target.vm);
-    let mut call = vm.call(&format!("{verb}{name}")).await?;
-    target.finish(client, &mut call).await?;
+    let mut call = write::call_vm(client, &vm, &format!("{verb}{name}")).await?;
+    if !target.no_wait {
+        wait::outcome(&vm, &mut call, Deadline::after(target.timeout)).await?;
+    }
     let name = wait::created(&mut call).await?;
     if let Ok(status) = vm.view().await
         && has_missed_freeze(&status, &name)
@@ -154,10 +158,9 @@ async fn is_simulated(client: &Cluster, vm: &view::Vm) -> bool {
 }
 
 async fn revert(client: &Cluster, target: &Target, name: &str, with_image: bool) -> Result<(), Failure> {
-    let vm = client.vm(&target.vm);
-    let status = vm.view().await?;
+    let status = client.vm(&target.vm).view().await?;
     let image = if with_image || offer_image(&status, name)? { " with-image=yes" } else { "" };
-    target.finish(client, &mut vm.call(&format!("revert name={name}{image}")).await?).await?;
+    target.send(client, &format!("revert name={name}{image}")).await?;
     let path = format!("vms/{}/snapshots/{name}/status", status.id);
     let volumes = client.read_fields::<view::SnapshotVolumes>(&path).await.unwrap_or_default().other_volumes.join(",");
     if !volumes.is_empty() {
@@ -183,11 +186,12 @@ fn offer_image(vm: &view::Vm, snapshot: &str) -> Result<bool, Failure> {
 }
 
 impl Target {
-    async fn finish(&self, client: &Cluster, call: &mut Call) -> Result<(), Failure> {
+    async fn send(&self, client: &Cluster, line: &str) -> Result<(), Failure> {
+        let vm = client.vm(&self.vm);
         if self.no_wait {
-            return Ok(());
+            return write::submit_to_vm(client, &vm, line).await;
         }
-        wait::outcome(&client.vm(&self.vm), call, Deadline::after(self.timeout)).await
+        wait::outcome(&vm, &mut write::call_vm(client, &vm, line).await?, Deadline::after(self.timeout)).await
     }
 }
 

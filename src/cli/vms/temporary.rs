@@ -5,7 +5,7 @@ use blixard_client::internal::line;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::warn;
-use blixard_command::warnings;
+use blixard_command::write;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -52,12 +52,12 @@ impl<'a> TemporaryVm<'a> {
                 }
             }
         }
-        Ok(TemporaryVm { client, id: warnings::create(client, "vms", &line("", &words)).await? })
+        Ok(TemporaryVm { client, id: write::create(client, "vms", &line("", &words)).await? })
     }
 
     pub(crate) async fn start(&self) -> Result<(), Failure> {
         let vm = self.client.vm(&self.id);
-        vm.start().await?;
+        write::submit_to_vm(self.client, &vm, "start").await?;
         wait::ready(self.client, &vm, Deadline::after(Some(START_TIMEOUT))).await.map(drop)
     }
 

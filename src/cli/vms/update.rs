@@ -7,8 +7,10 @@ use super::wait::{self, Deadline};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Cluster, Error, Vm};
 use blixard_command::failure::Failure;
-use blixard_command::output::{print, print_error, warn};
+use blixard_command::output::{print, print_error};
 use blixard_command::text::parse_name;
+use blixard_command::warnings;
+use blixard_command::write::{self, Write};
 use clap::Args;
 use std::process::ExitCode;
 
@@ -34,6 +36,7 @@ impl Update {
             (vm.container && is_in_service).then(|| Target::new(client.vm(vm.label()), vm))
         };
         all.extend(self.targets.group.select(client, pick).await?);
+        write::confirm_all(client, all.iter().map(|target| Write::to_vm(&target.vm, &self.line())), None).await?;
 
         let deadline = Deadline::after(self.targets.timeout);
         let mut exit_code = ExitCode::SUCCESS;
@@ -55,12 +58,11 @@ impl Update {
 
     async fn update(&self, client: &Cluster, vm: &Vm, deadline: Deadline) -> Result<(), Failure> {
         let name = vm.name();
-        let mut call = vm.call(&self.line()).await?;
         if self.targets.no_wait {
-            return Ok(());
+            return write::submit_to_vm(client, vm, &self.line()).await;
         }
-        let outcome = wait::with_phase(vm, deadline.run(call.wait())).await;
-        call.warnings().iter().for_each(warn);
+        let mut call = write::call_vm(client, vm, &self.line()).await?;
+        let outcome = wait::with_phase(vm, deadline.run(warnings::wait(&mut call))).await;
         match outcome {
             None => Err(Failure::Vm(format!("timed out: the update of VM {name} goes on; see 'blixard show {name}'"))),
             Some(Err(error @ Error::Failed { .. })) if call.has_operation() => Err(explain(client, vm, error).await),

@@ -6,6 +6,7 @@ use blixard_client::{Call, Cluster, Error, Vm};
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
 use blixard_command::progress::Spinner;
+use blixard_command::warnings;
 use blixard_text::one_line;
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
@@ -37,8 +38,7 @@ impl Deadline {
 
 /// Waits for the outcome of a VM's call, and prints its warnings.
 pub(super) async fn outcome(vm: &Vm, call: &mut Call, deadline: Deadline) -> Result<(), Failure> {
-    let outcome = with_phase(vm, deadline.run(call.wait())).await;
-    call.warnings().iter().for_each(warn);
+    let outcome = with_phase(vm, deadline.run(warnings::wait(call))).await;
     let name = vm.name();
     let hint = format!("the request stays in effect; see 'blixard show {name}'");
     let timed_out = || Failure::Vm(format!("timed out: VM {name} is still busy, and {hint}"));
@@ -47,7 +47,9 @@ pub(super) async fn outcome(vm: &Vm, call: &mut Call, deadline: Deadline) -> Res
 
 /// The name or number of the one object that the call creates.
 pub(super) async fn created(call: &mut Call) -> Result<String, Failure> {
-    if let Some(name) = call.created().await?.pop() {
+    let mut names = call.created().await?;
+    warnings::print(call);
+    if let Some(name) = names.pop() {
         return Ok(name);
     }
     call.wait().await?;

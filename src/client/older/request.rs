@@ -1,5 +1,6 @@
 //! One parsed line of a call.
 
+use crate::call::print_attribute;
 use blixard_text::{Attr, attrs, yes_no};
 
 pub(super) struct Request {
@@ -35,11 +36,7 @@ impl Request {
     pub(super) fn rewrite(&self, first: &str, omitted: &[&str]) -> String {
         let mut line = first.to_owned();
         for attr in self.attributes.iter().filter(|attr| !omitted.contains(&&*attr.key)) {
-            line += if attr.secret { " !" } else { " " };
-            line += &attrs::quote(&attr.key);
-            if let Some(value) = &attr.value {
-                line.extend(["=", &attrs::quote(value)]);
-            }
+            line += &format!(" {}", print_attribute(attr));
         }
         line + "\n"
     }

@@ -99,6 +99,9 @@ pub fn run(
     };
     let warning = missing_input_warning(&state, &hashes) + &missing_keys_warning(&state, &keys);
     if check {
+        if state.vms.iter().any(|vm| !vm.spec.is_diskless()) {
+            warn("warning: this backup has the attributes of VMs, but not their disks; a backup plan saves those");
+        }
         let last = last.map(|(term, index)| format!(", as of Raft term {term} and entry {index}"));
         let history = database.bytes().map(|bytes| format!(", {} KiB of history", bytes.div_ceil(1024)));
         let (history, last) = (history.unwrap_or_default(), last.unwrap_or_default());
@@ -110,7 +113,11 @@ pub fn run(
     let address = address.unwrap_or_default();
     let now_ms = system_millis().map_err(|error| refused(error.to_string()))?;
     let first = FirstNode { name: &name, address: &address, release: env!("CARGO_PKG_VERSION"), now_ms };
-    let (original, state) = (&state, state.restored(&first).map_err(RestoreError::Refused)?);
+    let (original, mut state) = (&state, state.restored(&first).map_err(RestoreError::Refused)?);
+    // With a backup file, all keys come from the export. A data directory adds its own, which may have none.
+    if !file.is_dir() {
+        state.secrets.keys.record_export(keys.ids());
+    }
     database.records.push(original.records_of_restore(&state).into());
     state.check().map_err(RestoreError::State)?;
     if !(hashes.is_empty() || file.is_file() || file.is_dir()) {
@@ -133,6 +140,14 @@ pub fn run(
         voters: Vec::new(),
     };
     write_data_dir(&data_dir, &member, &state, &keys, database, (file, &hashes))?;
+    if let Some(warning) = shared_disks_warning(&state) {
+        warn(&warning);
+    }
+    if state.workspaces.iter().next().is_some() {
+        warn(
+            "warning: the OpenTofu states are those of the backup, so 'tofu apply' would create newer resources again",
+        );
+    }
     let hooks = if state.hooks.is_empty() { "" } else { PAUSED_HOOKS_WARNING };
     let plans = state.plans.iter().next().map_or("", |_| PAUSED_PLANS_WARNING);
     Ok(warning + hooks + plans + &report(&head, &state, &data_dir, &name))
@@ -240,6 +255,19 @@ fn missing_input_warning(state: &State, hashes: &BTreeSet<String>) -> String {
         true => String::new(),
         false => format!("warning: these jobs lack some of their input and cannot be retried: {}\n", jobs.join(" ")),
     }
+}
+
+/// A rehearsal with production's configuration reaches production's storage.
+fn shared_disks_warning(state: &State) -> Option<String> {
+    let disks = state.vms.iter().filter(|vm| !vm.spec.is_diskless() && vm.volume.shared_storage.is_some()).count();
+    let volumes = state.volumes.iter().filter(|volume| volume.shared_storage.is_some()).count();
+    if disks + volumes == 0 {
+        return None;
+    }
+    Some(format!(
+        "warning: the disks in shared storage or Ceph (VMs: {disks}, volumes: {volumes}) are the originals, not \
+         copies, so this cluster can overwrite and delete them; for a rehearsal, use a host that reaches neither"
+    ))
 }
 
 /// Copies the stored input of jobs. The source is read a second time, because it may not fit in memory and nothing may

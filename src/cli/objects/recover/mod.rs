@@ -6,10 +6,12 @@ mod survey;
 use super::read::find;
 use blixard_client::Cluster;
 use blixard_client::view::{self, NodeState, RecoveryState};
+use blixard_command::consent::Question;
 use blixard_command::failure::Failure;
 use blixard_command::kind::Kind;
 use blixard_command::output::{confirm, print, print_array, print_error};
 use blixard_command::progress::with_spinner;
+use blixard_command::write::{self, Write};
 use blixard_text::attrs::shown;
 use blixard_text::comma_list;
 use blixard_util::signals::ShutdownSignals;
@@ -125,13 +127,6 @@ impl Recover {
     /// The verb names the VMs, so that it acts on no other than those that were shown.
     async fn start(&self, client: &Cluster, directory: &str, pending: &[&view::Recovery]) -> Result<(), Failure> {
         let is_host_off = self.host_off || self.ask_about_host(pending)?;
-        if self.asks() {
-            confirm(&format!(
-                "Writes since those backups stay on {0}, in volumes that can be read if it returns.\nRecover {1}?",
-                self.node,
-                labels(pending.iter().copied())
-            ))?;
-        }
         let vms = Vec::from_iter(pending.iter().filter_map(|record| record.vm));
         let mut line = format!("recover vms={}", comma_list::print(&vms));
         if is_host_off {
@@ -143,7 +138,19 @@ impl Recover {
         if let Some(unsaved) = &self.unsaved {
             line += &format!(" unsaved={unsaved}");
         }
-        Ok(client.write(&format!("{directory}/ctl"), line + "\n").await?)
+        let question = self.asks().then(|| Question {
+            facts: format!(
+                "Writes since those backups stay on {}, in volumes that can be read if it returns.\n",
+                self.node
+            ),
+            prompt: format!("Recover {}?", labels(pending.iter().copied())),
+        });
+        write::confirm_all(client, [Write::verb(directory, &line)], question).await?;
+        // The outcome of each VM is reported later, so this needs no call.
+        let prepared = Write::verb(directory, &line).prepare(client).await?;
+        client.write(&format!("{directory}/ctl"), line + "\n").await?;
+        prepared.report(client, "").await;
+        Ok(())
     }
 
     /// Returns false if no VM needs the answer.
