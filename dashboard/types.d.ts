@@ -49,6 +49,8 @@ interface Reply {
 /** What a form does for one shell command. */
 interface Step {
   shell: string;
+  /** The writes that it sends, if they are known beforehand. */
+  writes?: Write[];
   /** `show` goes to a page, unless the user has left the form. */
   run(signal: AbortSignal, show: (path: string) => void): Promise<unknown>;
   /** Runs if a later step fails. */
@@ -177,4 +179,15 @@ interface VncViewer extends EventTarget {
   scaleViewport: boolean;
   focus(): void;
   sendCtrlAltDel(): void;
+}
+
+/** An element of risks.json. */
+interface Risk {
+  name: string;
+  kind: string;
+  /** Absent for the cluster. */
+  object?: string;
+  subject: string;
+  message: string;
+  accepted: boolean;
 }

@@ -45,6 +45,7 @@ await runSteps([
   lists.resumeAfterLostConnection,
   lists.deleteSeveralVms,
   lists.filtersLiveInTheUrl,
+  calls.lossIsAskedAboutAndRiskAccepted,
   lists.remedyIsAButton,
   cluster.jobOutputStaysText,
   cluster.createUserWithQuota,

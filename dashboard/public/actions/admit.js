@@ -1,6 +1,7 @@
 // Lets a user log in, or a host join. Each gets a text that works once.
 
 import { FormDialog } from "../forms/dialog.js";
+import { commit } from "../tree/call.js";
 import { execute } from "../tree/client.js";
 import { quoteValue, shellLine } from "../tree/commands.js";
 import { el } from "../ui/element.js";
@@ -45,7 +46,7 @@ export function openInvitationForm() {
     shell: shellLine(["cluster", "invite", ...assignments.flatMap(([name, value]) => [`--${name}`, value])]),
     issue: async () => {
       const { role = "voter", expires = "1h" } = Object.fromEntries(assignments);
-      const token = await execute({ path: "nodes/new", line: `role=${role} expires=${quoteValue(expires)}` });
+      const token = await commit({ path: "nodes/new", line: `role=${role} expires=${quoteValue(expires)}` });
       return shellLine(["cluster", "join", token.trim(), "--advertise", "HOST"]);
     },
   }));

@@ -3,10 +3,11 @@
 import { FormDialog } from "../forms/dialog.js";
 import { readEach, schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { call } from "../tree/call.js";
+import { callWithoutAsking } from "../tree/call.js";
 import { messageOf, read } from "../tree/client.js";
 import { shellLine, verbCommand, vmWord } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
+import { confirmLosses } from "../tree/preview.js";
 import { el } from "../ui/element.js";
 import { capitalised, plural, vmName } from "../ui/format.js";
 import { button, notice } from "../ui/layout.js";
@@ -66,15 +67,17 @@ function BulkDialog({ verb, selected }) {
   const [orders, setOrders] = useState(selected);
   const vms = orders.map(({ vm }) => vm);
   const title = `${capitalised(verb)} ${plural(vms.length, "VM")}`;
+  const writes = orders.map(({ command }) => command);
   /** @param {AbortSignal} signal */
   const run = async (signal) => {
+    await confirmLosses(writes);
     /** @type {Reply[]} */
     const replies = [];
     const sorted = verb === "stop" || verb === "restart" ? await inStopOrder(orders) : orders;
     const errors = await readEach(sorted, async ({ vm, command }) => {
       try {
         signal.throwIfAborted();
-        replies.push(await call(command));
+        replies.push(await callWithoutAsking(command));
         return "";
       } catch (error) {
         return `${vmName(vm)}: ${messageOf(error)}`;
@@ -85,7 +88,7 @@ function BulkDialog({ verb, selected }) {
       setOrders(sorted.filter((_, index) => errors[index]));
       throw new Error(errors.filter(Boolean).join("\n"));
     }
-    const warnings = replies.flatMap((reply) => reply.warnings);
+    const warnings = [...new Set(replies.flatMap((reply) => reply.warnings))];
     announceReply(title, { isDone: replies.every(({ isDone }) => isDone), warnings });
   };
   const shell = shellLine([verb, ...vms.map(vmWord)]);
@@ -94,6 +97,6 @@ function BulkDialog({ verb, selected }) {
     intro: [el("p", vms.map(vmName).join(", ")), notice(VM_WARNINGS[verb], "warn")],
     submitLabel: capitalised(verb),
     isDestructive: isDestructive(verb),
-    toSteps: () => [{ shell, activity: "Waiting for the outcomes", isOnNode: orders.length <= CALLS_MAX, run }],
+    toSteps: () => [{ shell, writes, activity: "Waiting for the outcomes", isOnNode: orders.length <= CALLS_MAX, run }],
   });
 }

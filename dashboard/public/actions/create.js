@@ -1,7 +1,7 @@
 // The forms that create an object. Their fields come from /schema.
 
 import { FormDialog } from "../forms/dialog.js";
-import { execute } from "../tree/client.js";
+import { commit } from "../tree/call.js";
 import { createCommand } from "../tree/commands.js";
 import { navigate } from "../ui/layout.js";
 import { openDialog } from "../ui/overlays.js";
@@ -48,7 +48,7 @@ function createStep(kind, assignments) {
   return {
     shell: command.shell,
     run: async () => {
-      const id = parseInt(await execute(command));
+      const id = parseInt(await commit(command));
       if (kind === "jobs") navigate(`jobs/${id}`);
     },
   };

@@ -1,5 +1,6 @@
 // The steps that create a volume or a secret for a later step. A taken name is refused, so nothing is ever reused.
 
+import { commit } from "../tree/call.js";
 import { execute, write } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
 
@@ -9,7 +10,7 @@ export function undoableCreation(kind, assignments) {
   const { name } = Object.fromEntries(assignments);
   return {
     shell: kind === "secrets" ? `${command.shell} < FILE` : command.shell,
-    run: () => execute(command),
+    run: () => commit(command),
     // The node refuses this if a VM has the object after all.
     undo: () => execute(verbCommand(`${kind}/${name}`, "delete")),
   };

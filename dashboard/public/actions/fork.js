@@ -10,7 +10,7 @@ import { createCommand, shellLine, verbCommand, vmWord } from "../tree/commands.
 import { el } from "../ui/element.js";
 import { dateTime, vmName } from "../ui/format.js";
 import { button } from "../ui/layout.js";
-import { announceReply, openDialog } from "../ui/overlays.js";
+import { announceReply, announceWarnings, openDialog } from "../ui/overlays.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { mayCreateFor } from "./offers.js";
@@ -41,7 +41,8 @@ function snapshotStep(vm, name) {
     activity: "Saving its memory",
     isOnNode: true,
     run: async (signal) => {
-      const { isDone } = await call(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
+      const { isDone, warnings } = await call(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
+      announceWarnings(warnings);
       // If the snapshot fails then, the fork is refused.
       if (!isDone) await settled(object, signal);
     },

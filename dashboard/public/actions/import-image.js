@@ -5,7 +5,7 @@ import { FormDialog } from "../forms/dialog.js";
 import { writeStep } from "../forms/steps.js";
 import { PROGRESS_INTERVAL_MS } from "../live/cluster.js";
 import { useFile } from "../live/resource.js";
-import { execute } from "../tree/client.js";
+import { commit } from "../tree/call.js";
 import { createCommand, uploadCommand } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
 import { upload } from "../tree/upload.js";
@@ -42,7 +42,7 @@ export function ImportDialog({ title, tables }) {
     if (source !== "Upload" || !file) return [writeStep(createCommand("images", assignments))];
     const command = uploadCommand(file, assignments);
     const run = async () => {
-      await execute(command);
+      await commit(command);
       await upload(`images/${name}/data`, file, setSentBytes).finally(() => setSentBytes(0));
     };
     return [{ shell: command.shell, run }];

@@ -6,7 +6,7 @@ import { FormDialog } from "../forms/dialog.js";
 import { catalogue } from "../live/cluster.js";
 import { Resource } from "../live/resource.js";
 import { useStore } from "../live/store.js";
-import { call, CallFailure, writeToCtl } from "../tree/call.js";
+import { call, CallFailure, callWithoutAsking, commit, writeToCtl } from "../tree/call.js";
 import { execute, isTransient, read, settled } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
@@ -116,7 +116,7 @@ function downloadStep(name) {
     run: async (signal) => {
       // A colleague, or an interrupted attempt, may have begun the download.
       const isUnderWay = images.value.data?.some((image) => image.name === name && image.state === "importing");
-      if (!isUnderWay) await execute(createCommand("images", [["name", name], ["catalogue", name]]));
+      if (!isUnderWay) await commit(createCommand("images", [["name", name], ["catalogue", name]]));
       if (await settled(`images/${name}`, signal) === "ready") return;
       throw new Error(parseFields(await read(`images/${name}/status`)).error);
     },
@@ -136,7 +136,7 @@ function launchStep(entered) {
     activity: start === "no" ? undefined : "Starting the VM",
     isOnNode: start !== "no",
     run: async (_signal, show) => {
-      const vm = `vms/${parseInt(await execute(create))}`;
+      const vm = `vms/${parseInt(await commit(create))}`;
       try {
         if (hasUserdata) await execute({ path: `${vm}/userdata`, line: userdata.replace(/\n$/, "") });
         if (start !== "no") announceReply(`Launch: ${name}`, await call(verbCommand(vm, "start")));
@@ -144,7 +144,8 @@ function launchStep(entered) {
         // The corrected form needs the name again. After an unknown outcome, the VM may be running.
         const isForced = error instanceof CallFailure || !isTransient(error);
         const remove = verbCommand(vm, "delete", isForced ? [["force", "yes"]] : []);
-        await call(remove, () => writeToCtl(verbCommand(vm, "delete"))).catch(() => announce(`${name} was kept`));
+        await callWithoutAsking(remove, () => writeToCtl(verbCommand(vm, "delete")))
+          .catch(() => announce(`${name} was kept`));
         throw error;
       }
       show(vm);

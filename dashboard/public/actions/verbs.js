@@ -2,7 +2,7 @@
 
 import { schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { call, writeToCtl } from "../tree/call.js";
+import { call, commit } from "../tree/call.js";
 import { messageOf } from "../tree/client.js";
 import { verbCommand } from "../tree/commands.js";
 import { el } from "../ui/element.js";
@@ -55,8 +55,9 @@ export function Verbs({ featured, extra, hasMenu, elsewhere = [], ...target }) {
     const command = verbCommand(target.object, offer.verb, Object.entries(offer.needs), target.status.name);
     setShell(isImmediate ? command.shell : "");
     try {
-      if (isImmediate) announceReply(title, await (tables.call[target.kind] ? call(command) : writeToCtl(command)));
-      else await openVerbForm(tables, target, offer);
+      if (!isImmediate) await openVerbForm(tables, target, offer);
+      else if (tables.call[target.kind]) announceReply(title, await call(command));
+      else await commit(command).then(() => announce(`${title} – accepted`));
     } catch (error) {
       announce(title, [messageOf(error)], true);
     }

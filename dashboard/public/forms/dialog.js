@@ -10,6 +10,7 @@ import { useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { assignmentsOf, pick } from "./assignments.js";
 import { fieldView } from "./field.js";
+import { useLosses } from "./losses.js";
 import { useSteps } from "./steps.js";
 
 /** @typedef {{values: Fields, change: (values: Fields) => void, grid: (names: string[]) => Child}} FormState */
@@ -42,6 +43,8 @@ export function FormDialog(props) {
   const mustStay = Boolean(running && !running.isOnNode);
   const fields = typeof props.fields === "function" ? props.fields(values) : props.fields ?? [];
   const steps = props.toSteps(assignmentsOf(fields, values, props));
+  // Such a form is a confirmation already, so it names the losses itself.
+  const losses = useLosses(props.isDestructive ? steps.flatMap((step) => step.writes ?? []) : []);
 
   // Closing the element first returns the focus to where it was.
   const close = () => {
@@ -75,6 +78,7 @@ export function FormDialog(props) {
       el("h2", props.title),
       el(".stack", { inert: Boolean(running?.activity) },
         props.intro,
+        losses.map((loss) => notice(loss, "warn")),
         body(props, fields, values, (changed) => setValues((old) => ({ ...old, ...changed }))),
       ),
       el("footer",

@@ -1,17 +1,18 @@
 // Runs the steps of a form in order. Each step is one line of the shell.
 
-import { call } from "../tree/call.js";
-import { execute, messageOf } from "../tree/client.js";
+import { call, commit } from "../tree/call.js";
+import { messageOf } from "../tree/client.js";
 import { navigate } from "../ui/layout.js";
 import { announce, announceReply } from "../ui/overlays.js";
 import { useRef, useState } from "../vendor/hooks.js";
 
 /** @param {Command} command @returns {Step} */
-export const writeStep = (command) => ({ shell: command.shell, run: () => execute(command) });
+export const writeStep = (command) => ({ shell: command.shell, writes: [command], run: () => commit(command) });
 
 /** Announces the verb's outcome. @param {string} title @param {VerbCommand} command @returns {Step} */
 export const callStep = (title, command) => ({
   shell: command.shell,
+  writes: [command],
   activity: "Waiting for the outcome",
   isOnNode: true,
   run: async () => announceReply(title, await call(command)),

@@ -1,7 +1,10 @@
-// Sends a verb through its object's `call` file, and waits for the outcome of that write (docs/interfaces/http.md).
+// Sends verbs and creates objects. A verb goes through its object's `call` file, which gives the outcome of that write
+// (docs/interfaces/http.md).
 
+import { announceWarnings } from "../ui/overlays.js";
 import { execute, openSocket, Refusal, write } from "./client.js";
 import { parseFields } from "./parse.js";
+import { confirmLosses } from "./preview.js";
 
 /** The errno, and its HTTP status, of a `call` in a cluster whose upgrade is unfinished. */
 const UNSUPPORTED = { errno: "EOPNOTSUPP", status: 501 };
@@ -13,12 +16,29 @@ export class CallFailure extends Error {}
 /** Chromium delays each handshake by up to 5 s while many are pending, so they take turns. @type {Promise<unknown>} */
 let lastHandshake = Promise.resolve();
 
+/** Asks first if the verb has a loss. @type {typeof callWithoutAsking} */
+export async function call(command, withoutCall) {
+  await confirmLosses([command]);
+  return callWithoutAsking(command, withoutCall);
+}
+
+/**
+ * Writes to `new` or `ctl`, and returns the reply. That has no warnings, so those of the preview are announced.
+ * @param {Write} command
+ */
+export async function commit(command) {
+  const { warnings } = await confirmLosses([command]);
+  const reply = await execute(command);
+  announceWarnings(warnings);
+  return reply;
+}
+
 /**
  * @param {VerbCommand} command
  * @param {() => Promise<Reply>} [withoutCall] what to do instead during an upgrade
  * @returns {Promise<Reply>}
  */
-export async function call(command, withoutCall = () => writeToCtl(command)) {
+export async function callWithoutAsking(command, withoutCall = () => writeToCtl(command)) {
   const path = `${command.object}/call`;
   const line = `${command.line}\n`;
   return parseReply(await overSocket(path, line) ?? await overPost(path, line)) ?? withoutCall();

@@ -4,6 +4,7 @@ import { Store, useStore } from "../live/store.js";
 import { h } from "../vendor/preact.js";
 import { el } from "./element.js";
 import { icon } from "./icons.js";
+import { Questions } from "./question.js";
 import { Reason } from "./reason.js";
 
 const ANNOUNCEMENT_MS = 8000;
@@ -34,12 +35,18 @@ export function announce(title, details = [], isFailure = false) {
 export const announceReply = (title, { isDone, warnings }) =>
   announce(`${title} – ${isDone ? "done" : "accepted"}`, warnings);
 
+/** @param {string[]} warnings */
+export function announceWarnings(warnings) {
+  if (warnings.length > 0) announce("Warning", warnings);
+}
+
 /** @param {Announcement} shown */
 const dismiss = (shown) => announcements.set(announcements.value.filter((other) => other !== shown));
 
 export function Overlays() {
   return [
     useStore(dialog),
+    h(Questions, {}),
     el(".announcement", { role: "status" }, useStore(announcements).slice(-SHOWN_MAX).map((shown) =>
       el(shown.isFailure ? ".card.failure" : ".card",
         el("div", el("strong", shown.title), shown.details.map((line, index) =>

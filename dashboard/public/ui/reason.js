@@ -1,7 +1,8 @@
 // The message of a refusal, with its remedy as a button. The file `errors` has the message as data
 // (docs/interfaces/mounting.md).
 
-import { execute, messageOf, read } from "../tree/client.js";
+import { commit } from "../tree/call.js";
+import { messageOf, read } from "../tree/client.js";
 import { useEffect, useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { el } from "./element.js";
@@ -37,6 +38,6 @@ async function findParts(message) {
 function RemedyButton({ path, line }) {
   const [outcome, setOutcome] = useState("");
   if (outcome) return `${line}: ${outcome}`;
-  const onClick = () => execute({ path, line }).then(() => "accepted; now try again", messageOf).then(setOutcome);
+  const onClick = () => commit({ path, line }).then(() => "accepted; now try again", messageOf).then(setOutcome);
   return el("button.button", { type: "button", onClick }, line);
 }

@@ -9,6 +9,27 @@ import { blixard } from "../support.js";
 /** @import { Page } from "playwright-core" */
 
 /** @param {Page} page */
+export async function lossIsAskedAboutAndRiskAccepted(page) {
+  blixard("set", "bulk-55", "node=nowhere", "tags=a,b");
+  await visit(page, "vms/bulk-55");
+  await press(page, "Edit");
+  await fill(page, { tags: "c" });
+  await press(page.getByRole("dialog"), "Save");
+  await press(page.getByRole("alertdialog"), "Cancel");
+  await see(page, "dialog", "not confirmed");
+  assert.match(blixard("cat", "vms/bulk-55/spec"), /tags=a,b/);
+  await press(page.getByRole("dialog"), "Save");
+  await press(page.getByRole("alertdialog"), "Go on");
+  await see(page, ".announcement", /Edit: bulk-55 – done.*tags/s);
+
+  await visit(page, "");
+  const risk = page.locator("[aria-label=Risks] li", { hasText: "vm bulk-55" });
+  await press(risk, "Accept");
+  await risk.waitFor({ state: "detached" });
+  assert.match(blixard("risks", "--all"), /vm bulk-55 +yes/);
+}
+
+/** @param {Page} page */
 export async function backupOutlastsItsPage(page) {
   await visit(page, "vms/shop/backups");
   await press(page, "Restore");

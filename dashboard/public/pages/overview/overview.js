@@ -13,6 +13,7 @@ import { h } from "../../vendor/preact.js";
 import { RecentEvents } from "../events.js";
 import { NodeCard } from "../nodes/card.js";
 import { Problems } from "./problems.js";
+import { Risks } from "./risks.js";
 import { Totals } from "./totals.js";
 
 const EVENTS_SHOWN = 8;
@@ -40,6 +41,7 @@ export function OverviewPage() {
     h(Totals, {}),
     whenLoaded(useStore(vms), (vmRows) => [
       h(Problems, { nodeRows: nodeList.data ?? [], vmRows }),
+      h(Risks, {}),
       whenLoaded(nodeList, (rows) => el(".node-cards", rows.map((node) => h(NodeCard, {
         key: node.name,
         node,
