@@ -11,7 +11,8 @@ use crate::cluster::processes::Leftovers;
 use crate::support::wait::wait_for;
 use blixard::engine::state::ENTRY_FORMAT;
 use blixard::engine::state::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE,
+    RULES_VOLUMES,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -45,6 +46,11 @@ fn release_ca313cec_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node(
 #[test]
 fn release_06ddf06c_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
     upgrade_from(RULES_CALLS);
+}
+
+#[test]
+fn release_f8cfd3ce_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
+    upgrade_from(RULES_SWEEPS);
 }
 
 fn upgrade_from(rules: u8) {
