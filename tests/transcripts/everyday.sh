@@ -61,4 +61,5 @@ change vm web2: cpus 1 -> 2
 ...vm web2 needs a restart for cpus=2
 $ blixard apply lab.blx
 $ blixard kill --all > /dev/null; blixard node drain alpha; blixard node list | grep -c 'alpha .*drain'
+blixard: warning: node alpha still has 2 of its VMs...
 1

@@ -57,12 +57,14 @@ blixard: ...up, down, lost
 
 # A terminal gets readable sizes.
 $ head -c 2306048 /dev/urandom > raw; blixard image create odd raw; blixard image show odd | grep ^size
+blixard: warning: every operator can boot 'odd' and read its files...
 ready
 size 2252K
 $ script -qc 'blixard image ls; blixard image show odd' /dev/null < /dev/null | grep -c '^\(odd\|size\) .*2\.2M'
 2
 
 $ mkdir root; cp raw root/init; (cd root; echo init | cpio -o -H newc --quiet) | gzip | blixard image import initrd -
+blixard: warning: every operator can boot 'initrd' and read its files...
 blixard: ...an initrd, not a disk...
 [exit 1]
 $ ssh-keygen -q -t ed25519 -N '' -f id; ssh-keygen -q -s id -I ann id.pub; blixard set web "ssh-key=$(cat id-cert.pub)"

@@ -2,8 +2,11 @@
 $ exec 2>&1; cd "$SCRATCH"; coproc /usr/bin/python3 "$RECEIVER"; read -r http smtp <&"$COPROC"
 $ next() { read -r -t 120 line <&"$COPROC"; jq -r "$1" <<< "$line"; }
 $ touch '<!here>&@everyone*'; blixard plan create nightly "dir=$PWD/<!here>&@everyone*/saved"
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ fail() { blixard hook set chat "$@"; blixard plan run nightly 2> /dev/null || :; }
 $ blixard hook create chat url=http://127.0.0.1:$http allow-private=yes events=plan.backup-failed
+blixard: warning: plan.backup-failed covers neither a backup that is late nor...
 1
 $ fail format=text; next '."content-type", (.body | rtrimstr("\n"))'
 text/plain; charset=utf-8

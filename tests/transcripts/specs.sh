@@ -134,13 +134,15 @@ $ blixard hook delete slip
 # Volumes, plans and storages.
 $ printf '%s\n' 'set name=data' 'vm name=holder image=tiny volume=kept' 'volume name=kept size=2M protect=yes' > data.blx
 $ echo "plan name=nightly dir=$PWD/saved keep-last=3 tag=prod" >> data.blx
-$ echo storage name=fast pool=vms monitors=127.0.0.1:1 secret=chat-key >> data.blx; blixard apply data.blx | xargs
+$ echo storage name=fast pool=vms monitors=127.0.0.1:1 secret=chat-key >> data.blx; blixard apply data.blx | grep -v "^# warning" | xargs
 create storage fast create volume kept create vm holder create plan nightly
 $ printf other | blixard secret set --at "$OTHER" chat-key; blixard export fast kept holder nightly > four.blx
 $ blixard apply --at "$OTHER" four.blx > /dev/null; blixard export --at "$OTHER" fast kept holder nightly | diff four.blx -
 $ sed -i 's/2M protect=yes/3M/; s/ keep-last=3 tag=prod//' data.blx; blixard apply data.blx
 change volume kept: size 2M -> 3M
 change plan nightly: keep-last 3 -> 0, tag prod -> (none)
+...warning: note: vm 'holder': its plan cannot save its volumes...
+...warning: note: plan 'nightly': its directory is on the same host...
 $ echo set name=data | blixard apply --prune --yes -
 delete plan nightly
 delete vm holder...

@@ -30,6 +30,17 @@ async fn vm_job_reports_output_exit_code_and_usage() {
     fixture.remove_and_assert_clean(&spec).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_guest_counts_the_processes_that_the_end_of_the_command_kills() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    for (command, count) in super::lifecycle::LEFTOVERS {
+        let spec = fixture.spec(command);
+        let (exit, ..) = fixture.run(&spec).await;
+        assert_eq!((exit.outcome, exit.leftover_processes), (AttemptOutcome::Code(0), count), "{command}");
+        fixture.remove_and_assert_clean(&spec).await;
+    }
+}
+
 /// The daemon may restart while the guest boots, reads or writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn io_is_lossless_across_daemon_restarts() {

@@ -4,6 +4,10 @@ use super::fixture::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{AdapterError, AttemptOutcome, OutputStream};
 use std::time::Duration;
 
+/// Commands, and the number of processes that they leave running.
+pub(super) const LEFTOVERS: [(&str, u32); 2] =
+    [("sleep 1000 & sleep 1000 & sleep 0.2", 2), ("true & wait; sleep 1000 & sleep 0.2; kill $!", 0)];
+
 #[tokio::test]
 async fn exit_codes_and_signals_are_reported_exactly() {
     let Some(fixture) = Fixture::new() else { return };
@@ -187,6 +191,17 @@ async fn descendants_die_with_the_job() {
     assert_eq!((exit.outcome, text(&out).as_str()), (AttemptOutcome::Code(0), "started\n"));
     assert_eq!(fixture.processes(&spec), Vec::<u32>::new());
     fixture.remove_and_assert_clean(&spec).await;
+}
+
+#[tokio::test]
+async fn processes_that_the_end_of_the_command_kills_are_counted() {
+    let Some(fixture) = Fixture::new() else { return };
+    for (command, count) in LEFTOVERS {
+        let spec = fixture.spec(command);
+        let (exit, ..) = fixture.run(&spec).await;
+        assert_eq!((exit.outcome, exit.leftover_processes), (AttemptOutcome::Code(0), count), "{command}");
+        fixture.remove_and_assert_clean(&spec).await;
+    }
 }
 
 #[tokio::test]

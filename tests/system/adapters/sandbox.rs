@@ -31,6 +31,7 @@ async fn oom_kill_is_reported() {
     (spec.memory_bytes, spec.disk_bytes) = (32 * MIB, MIB);
     let (exit, ..) = fixture.run(&spec).await;
     assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
+    assert!(exit.oom_kills > 0, "{exit:?}");
     let peak = exit.memory_peak_bytes.unwrap();
     assert!((30 * MIB..=33 * MIB).contains(&peak), "{exit:?}");
     // Filling /tmp counts as memory use too. The shell continues when its child is killed.

@@ -103,7 +103,25 @@ fn cluster_is_restored_from_a_backup() {
     assert_eq!(new.value("vms/4/status", "state").unwrap(), "defined");
     let again = new.shell("sh", "cat backup > /dev/null; blixard cluster invite");
     assert!(again.status.success() && output_text(&again).starts_with("blixard1."), "{}", output_text(&again));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("voter"), "a second voter: {}", output_text(&again));
     new.stop();
+}
+
+#[test]
+fn a_restore_says_that_shared_disks_are_the_originals() {
+    let dir = tempfile::tempdir().unwrap();
+    let [shared, config, file] = ["shared", "config", "backup"].map(|name| dir.path().join(name));
+    std::fs::create_dir(&shared).unwrap();
+    std::fs::write(&config, format!("storage.shared = {shared:?}\n")).unwrap();
+    let node = Node::with_args(&["--hypervisor", "simulated", "--config", config.to_str().unwrap()]);
+    for (storage, is_announced) in [("local", false), ("shared", true)] {
+        node.write("volumes/new", &format!("name=on-{storage} size=1M storage={storage}\n")).unwrap();
+        std::fs::write(&file, node.shell("sh", "cat backup").stdout).unwrap();
+        let done = restore(&file, &dir.path().join(format!("data-{storage}")), &[]);
+        assert!(done.status.success(), "{}", output_text(&done));
+        let has_warning = String::from_utf8_lossy(&done.stderr).contains("volumes: 1) are the originals");
+        assert_eq!(has_warning, is_announced, "{}", output_text(&done));
+    }
 }
 
 #[test]

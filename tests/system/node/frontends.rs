@@ -300,7 +300,10 @@ fn every_file_follows_its_format() {
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "export" => assert!(text.lines().all(|line| line.starts_with("# ") || line.contains(" name=")), "{text}"),
-            "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
+            "risks" => {
+                assert!(text.starts_with("name ") && text.lines().next().unwrap().ends_with(" message"), "{text}")
+            }
+            "json" | "risks.json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
             "data" | "userdata" | "efivars" | "tpm" => assert_eq!(text, "", "kernel images have none"),
             "state" => assert_eq!(text.split_whitespace().count(), 1, "{path:?}: {text}"),

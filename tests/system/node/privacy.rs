@@ -83,6 +83,7 @@ fn markers_are_found_only_where_the_rules_allow() {
     for uid in [OTHER_OPERATOR, VIEWER, CONFINED, ANONYMOUS] {
         assert_eq!(markers_for(&node, uid), BTreeSet::new(), "for {uid}");
     }
+    node.write("secrets/ctl", "exported").unwrap();
     assert_eq!(node.value("status", "warning"), None);
 
     node.write("ctl", "set private=no").unwrap();

@@ -5,6 +5,7 @@ use blixard::config::{Config, ConfigFlags};
 use blixard::engine::state::attr_table::AttributeDoc;
 use blixard::engine::state::backup::{is_dropped_by_restore, is_dropped_by_trial};
 use blixard::fs::reference::{self, FileDoc};
+use blixard::risks::{LOSSES, RISKS};
 use clap::{Arg, Command};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +30,13 @@ A key `a.b` is `b` in the section `[a]`. [blixard.toml](../blixard.toml) is an e
 
 #[test]
 fn the_reference_page_is_current() {
-    for (name, page) in [("files", files()), ("configuration", configuration_keys()), ("commands", commands())] {
+    let pages = [
+        ("files", files()),
+        ("configuration", configuration_keys()),
+        ("commands", commands()),
+        ("warnings", warnings()),
+    ];
+    for (name, page) in pages {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("docs/reference/{name}.md"));
         let page = page.0.join("\n\n") + "\n";
         if std::env::var_os("BLIXARD_RECORD").is_some() {
@@ -107,6 +114,24 @@ fn files() -> Page {
     for files in reference::files().chunk_by(|a, b| a.directory == b.directory) {
         directory(&mut page, files);
     }
+    page
+}
+
+fn warnings() -> Page {
+    let mut page = titled("Warnings");
+    page.paragraph("[Risks and losses](../cluster/risks.md) explains where these appear, and how to accept a risk.");
+    page.heading(2, "Risks");
+    let risks = RISKS.iter().map(|risk| [code(risk.name), risk.kind().to_owned(), prose(risk.summary)]);
+    page.table(["Name", "Object", "When"], risks);
+    let losses = |asks: bool| {
+        LOSSES.iter().filter(move |loss| loss.asks == asks).map(|loss| [code(loss.name), prose(loss.summary)])
+    };
+    page.heading(2, "Losses");
+    page.paragraph("A person is asked before such a write.");
+    page.table(["Name", "When"], losses(true));
+    page.heading(2, "Notices");
+    page.paragraph("Such a write gets a warning, but no question.");
+    page.table(["Name", "When"], losses(false));
     page
 }
 

@@ -43,6 +43,11 @@ fn hostdevs_are_named_given_and_taken_away() {
 }
 
 #[test]
+fn a_person_is_asked_before_a_loss_and_a_script_is_warned() {
+    run_transcript(&simulated(), "bash", "warnings.sh");
+}
+
+#[test]
 fn the_first_guess_works() {
     run_transcript(&simulated(), "bash", "first-guess.sh");
 }

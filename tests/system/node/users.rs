@@ -226,7 +226,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     for (dial, identity) in [(secure.unix(), None), (secure.loopback(), None), (secure.tls(), Some(&*identity))] {
         assert_eq!(
             list_dir(&secure, &dial, identity, "/"),
-            "README version events err sync me schema login tokens select errors vms ",
+            "README version events err sync me schema login tokens select errors risks risks.json vms ",
             "{dial}"
         );
         assert_eq!(list_dir(&secure, &dial, identity, "vms"), "list json events 1 web ", "{dial}");
@@ -243,7 +243,10 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     };
     // Root reads first, to check that the kernel's cache reveals nothing to other users.
     std::fs::read_to_string(secure.node.mount().join("vms/2/status")).unwrap();
-    assert_eq!(by_mount("ls"), "README err errors events login me schema select sync tokens version vms ");
+    assert_eq!(
+        by_mount("ls"),
+        "README err errors events login me risks risks.json schema select sync tokens version vms "
+    );
     assert_eq!(by_mount("ls vms"), "1 events json list web ");
     for path in ["vms/2/status", "vms/hidden/status", "export", "log", "vms/new", "users/list", "nodes"] {
         assert!(

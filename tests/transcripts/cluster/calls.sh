@@ -1,5 +1,5 @@
 # The VM runs on beta, and all calls go through alpha.
-$ up one web node=beta tree=children env=A=1 2>/dev/null; tail -n 1 vms/web/call | cut -c 3-; call web 'snapshot name=warm memory=yes id=k'
+$ up one web node=beta tree=children env=A=1 2>/dev/null; grep 'Then read' vms/web/call | cut -c 3-; call web 'snapshot name=warm memory=yes id=k'
 Then read the same open file...
 created vms/1/snapshots/warm
 operation 1

@@ -1,4 +1,4 @@
-$ ceph-authtool --gen-print-key | blixard secret set wrong; echo nonsense | blixard secret set malformed
+$ ceph-authtool --gen-print-key | blixard secret set wrong 2>/dev/null; echo nonsense | blixard secret set malformed 2>/dev/null
 $ try() { blixard storage create bad "$@"; blixard storage delete bad; }
 $ try pool=vms monitors=10.98.0.1 secret=wrong; try pool=vms monitors=10.98.0.1 secret=malformed
 blixard: ...rejects the key...

@@ -12,15 +12,15 @@ $ for bad in acme-eab=$KEY acme-eab=kid-1:eab acme-budget=1; do fails blixard wr
 ... give KEY_ID:SECRET, ...
 ... secret 'eab' was not found: ...
 ... the minimum is 2
-$ echo 'not base64' | blixard secret set eab; echo set acme-eab=kid-1:eab >ctl; eventually grep '^admin.example .* failing .*in base64url' certificates
-$ echo $KEY | blixard secret set eab; echo set acme-eab=kid-1:eab >ctl; eventually grep '^admin.example .* failing .*set acme-email=' certificates
+$ echo 'not base64' | blixard secret set eab 2>/dev/null; echo set acme-eab=kid-1:eab >ctl; eventually grep '^admin.example .* failing .*in base64url' certificates
+$ echo $KEY | blixard secret set eab 2>/dev/null; echo set acme-eab=kid-1:eab >ctl; eventually grep '^admin.example .* failing .*set acme-email=' certificates
 $ contacts() { awk '$1 == "contact" { print $2 }' $SCRATCH/acme.log | uniq; }
 $ echo set acme-email=first@example.org >ctl; eventually is_issued admin.example; contacts; orders; ! grep $KEY log status
 mailto:first@example.org
 admin.example
 
 # Public names come first, and private ones get half of the budget. The account needs the binding no more, and gets a new contact.
-$ echo set acme-email=second@example.org >ctl; echo used | blixard secret set eab; blixard cluster key rotate >/dev/null
+$ echo set acme-email=second@example.org >ctl; echo used | blixard secret set eab 2>/dev/null; blixard cluster key rotate >/dev/null
 $ for vm in a b 'x public=yes'; do blixard new vms image=tiny http=80 name=$vm >/dev/null 2>&1; done; echo set domain=apps.example acme-budget=4 >ctl
 $ eventually is_issued a.apps.example; blixard new vms image=tiny http=80 name=y public=yes >/dev/null; eventually is_issued y.apps.example; contacts; orders; grep '^b\.' certificates; served b.apps.example 1 issuer
 mailto:second@example.org

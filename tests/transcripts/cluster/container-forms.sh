@@ -8,7 +8,7 @@ $ jq '.manifests |= (map(.platform = {os: "linux", architecture: (if .annotation
 $ curl -fsS -T index -H 'Content-Type: application/vnd.oci.image.index.v1+json' 127.0.0.1:5000/v2/app/manifests/latest
 $ same $app; same $app@sha256:$(sha256sum <index | cut -c -64); push app --format v2s2; same $app:app
 $ serve python3 $REPOSITORY/tests/transcripts/cluster/token_registry.py; eventually curl 127.0.0.1:5001
-$ echo ann:sesame | blixard secret set login; same ${app/5000/5001} secret=login
+$ echo ann:sesame | blixard secret set login 2>/dev/null; same ${app/5000/5001} secret=login
 $ private=${app/5000/5001}; blixard image import own $private secret=login; blixard image import --update own $private:app; blixard image import --update own $app:app; fails blixard image import --update own $private:app; blixard image rm own
 ready
 unchanged

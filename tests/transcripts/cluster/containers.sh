@@ -1,24 +1,28 @@
 $ push app; umoci config --image oci:app --tag once --config.cmd pwd; push once; mkdir files; echo input >files/in
-$ cd $SCRATCH/alpha/n; for tag in app once; do blixard image import $tag $app:$tag; done; echo hidden | blixard secret set word
+$ cd $SCRATCH/alpha/n; for tag in app once; do blixard image import $tag $app:$tag; done; echo hidden | blixard secret set word 2>/dev/null
 ready
 ready
 
 # Jobs get the image's variables, directory and entry point, and in a VM its user.
 $ run() { blixard run "$@" node=beta memory=160M --follow; }; files=$SCRATCH/build/files
 $ run 'echo $GREETING $PWD $(cat index.html $WORD); id; touch new; echo result >/work/out' image=app secret=WORD:word:file
+blixard: warning: the job starts in /srv, the WORKDIR of app...
 good day /srv hello hidden
 uid=1000(app) gid=1001 groups=7(logs)
 $ blixard cat jobs/1/get | tar -xO; run 'cat in >/dev/stdout' image=app --files $files
 result
 input
 $ run 'echo $GREETING $PWD $(cat index.html $WORD); ls /usr/bin' image=app isolation=process secret=WORD:word:file
+blixard: warning: the job starts in /srv, the WORKDIR of app...
 good day /srv hello hidden
 busybox
 sh
 $ run 'cat in' image=app isolation=process --files $files; run '' image=once isolation=process
 input
+blixard: warning: the job starts in /srv, the WORKDIR of once...
 /srv
 $ job=$(blixard new jobs image=app isolation=process in=none argv=$'cat\nindex.html'); blixard logs -f $job
+blixard: warning: the job starts in /srv, the WORKDIR of app...
 hello
 
 # A VM runs the entry point, and keeps its changes on its disk.

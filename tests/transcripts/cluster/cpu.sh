@@ -84,6 +84,7 @@ $ guest dev 'ls /site; cat /written' >$SCRATCH/written; test -s $SCRATCH/written
 
 # A temporary VM, also of an image whose own command would exit.
 $ $REPOSITORY/tests/fixtures/make-container '' '"Cmd": ["ls"]' | blixard image import box - >/dev/null
+blixard: warning: every operator can boot 'box' and read its files...
 $ cpu 'cat file; id -un; ps -o pid,comm | grep -c " 1 sleep"' -n --image box memory=128M pid1=yes -u app; cpu 'cat file' -n --fork dev/warm; blixard list | wc -l
 three
 app

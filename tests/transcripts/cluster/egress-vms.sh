@@ -26,6 +26,8 @@ $ nft list ruleset bridge | sed -n '/set ip_peer_flows/,/}/p' | fails grep $OUTS
 # A change ends the connections that it no longer allows. An address rule needs no gateway.
 $ guest web '(sleep 1d &) 2>&- | nc api.example 22' >$SCRATCH/held 2>&1 & eventually grep greeting $SCRATCH/held
 $ ctl web "set egress=api.example egress=$OUTSIDE:80"; wait $! || true; eventually guest web "curl -f $OUTSIDE"; ctl web 'set egress=api.example'
+blixard: warning: egress= of web drops api.example:22...
+blixard: warning: egress= of web drops 10.98.0.100:80...
 
 # It fails closed, also toward a program that takes the gateway's port.
 $ kill -KILL $(gateway_of alpha); works web
@@ -49,6 +51,8 @@ $ blixard cluster key rotate >/dev/null; blixard migrate web >/dev/null; works w
 hello
 10.98.0.100:443 it is not in egress=
 $ ctl web 'set ha=restart node=beta'; ctl web restart; ctl web 'set node='; lab kill beta; eventually has vms/web node alpha; works web; lab start beta
+blixard: warning: web needs a restart for ha=restart...
+blixard: warning: ha=restart cannot act, because no other node suits the...
 hello
 $ holding() { find $SCRATCH/shared $SCRATCH/*/{data,trace} -type f -size -500M -exec zstd -qdcf {} + 2>/dev/null | grep -ac $1; }; holding blixard_key_placeholder >/dev/null; ! holding sesame-
 0

@@ -80,10 +80,12 @@ has_no_leaks() { ! grep . nodes/*/leaks; }
 
 # Deletes every VM and volume, and prints what is left of them.
 clean_up() {
-    local path
+    local path errors
     for path in vms/[0-9]*; do
         [ -e "$path" ] || continue
-        blixard kill "${path#*/}" >/dev/null && echo delete >"$path/ctl" || return
+        # A kill warns if the VM happens to be asleep.
+        errors=$(blixard kill "${path#*/}" 2>&1 >/dev/null) || { echo "$errors"; return 1; }
+        echo delete >"$path/ctl" || return
         eventually test ! -e "$path/status"
     done
     for path in volumes/*/ctl; do [ ! -e "$path" ] || echo delete >"$path" || return; done

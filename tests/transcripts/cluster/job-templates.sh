@@ -1,5 +1,5 @@
 $ run() { blixard run "$@" image=tiny isolation=vm memory=128M --follow; }; templates=$SCRATCH/alpha/data/jobs/warm-*/template
-$ echo hidden-word | blixard secret set word; run 'echo $WORD | tee /left' secret=WORD:word; eventually sh -c "ls $templates"
+$ echo hidden-word | blixard secret set word 2>/dev/null; run 'echo $WORD | tee /left' secret=WORD:word; eventually sh -c "ls $templates"
 hidden-word
 $ grep -c hidden-word $templates
 0

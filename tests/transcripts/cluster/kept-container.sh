@@ -3,6 +3,7 @@ $ . $REPOSITORY/tests/transcripts/cluster/kept-service.bash; image() { $REPOSITO
 $ image box; blixard launch box web memory=160M "cmd=$(echo $service | sed 's/ while/; while/')" >/dev/null; keep; grep -c 'started before the share' $SCRATCH/share
 1
 $ blixard kill web >/dev/null; image newer; ctl web 'set image=newer'; blixard start web >/dev/null; loaded
+blixard: warning: web has no mount=, so the files that it...
 n=10
 $ forget='blixard-guest forget-share /site'; is_waiting() { grep "^error its service waits for .* $forget'" vms/web/status; }
 

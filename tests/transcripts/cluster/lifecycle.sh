@@ -13,6 +13,7 @@ dev running
 2
 3
 $ blixard snapshot revert dev warm; ctl dev 'remove-nic name=back'; count dev
+blixard: warning: this also reverts the volume data...
 2
 
 # The target sends nothing for a guest that the source may still resume.

@@ -42,7 +42,7 @@ $ follow backups/backups.md#choose-how-long-backups-are-kept; cat $SCRATCH/outpu
 freed-bytes ...
 $ value backups/nightly keep-monthly
 6
-$ blixard plan create minutely dir=$SCRATCH/minutely node=alpha every=1m vms=db
+$ blixard plan create minutely dir=$SCRATCH/minutely node=alpha every=1m verify-every=@weekly vms=db
 blixard: warning: ...upkeep-every=1h...
 $ follow backups/backups.md#back-up-every-few-minutes; value backups/minutely warning; blixard plan delete minutely
 
@@ -57,3 +57,4 @@ stopped
 $ here+='; s/.*--plan.*/&; blixard delete --volumes web/'; follow backups/backups.md#restore-a-vm; value vms/web state
 stopped
 $ blixard plan delete nightly; clean_up
+blixard: warning: no plan saves db, web any longer...

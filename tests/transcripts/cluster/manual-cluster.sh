@@ -19,6 +19,7 @@ $ lab start alpha; value nodes/alpha address; lab kill alpha; cd $SCRATCH; rm -r
 
 $ follow cluster/production-cluster.md#create-the-cluster; lab start alpha
 $ here="$addresses; s/TOKEN/$(blixard cluster invite)/"
+blixard: warning: with a second voter, the death of either host...
 $ on_beta follow cluster/production-cluster.md#join-the-other-nodes 1
 $ lab start beta; lab start gamma --name gamma --join $(blixard cluster invite) --advertise 10.98.0.3
 $ eventually has . raft-voters 3; follow cluster/production-cluster.md#join-the-other-nodes 2

@@ -43,7 +43,7 @@ $ follow containers/containers.md#start-and-stop-vms-in-order; grep -o 'after=[^
 after=db,cache
 $ blixard delete --force app db cache 2>/dev/null
 
-$ blixard image import nginx $home/archive >/dev/null; echo key | blixard secret set tls-key
+$ blixard image import nginx $home/archive >/dev/null; echo key | blixard secret set tls-key 2>/dev/null
 $ echo events >$home/nginx.conf; echo 'port 1' >$home/redis.conf
 $ follow containers/containers.md#add-a-configuration-file; guest site 'cat /etc/nginx/nginx.conf; stat -c %a $KEY'
 events

@@ -26,3 +26,4 @@ diff .../monday/etc/app.conf .../latest/etc/app.conf
 ---
 > port=81
 $ blixard plan delete nightly; clean_up
+blixard: warning: no plan saves web any longer...

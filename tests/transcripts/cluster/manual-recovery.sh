@@ -2,10 +2,13 @@
 $ systemctl() { :; }; export -f systemctl; printf sesame | blixard secret set word
 $ blixard node cordon alpha beta; new_vm db 1; new_volume pgdata 1; ctl db 'attach volume=pgdata'
 $ blixard node undrain alpha; blixard plan create nightly dir=$SCRATCH/backups node=beta
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ follow backups/recovery.md#prepare; value backups/nightly state
 ok
 $ follow backups/recovery.md#export-the-cluster-key; follow backups/recovery.md#back-up-the-cluster
 $ env -C $SCRATCH/home blixard cluster restore backups/clusters/by-hand --check --key lab.key
+warning: this backup has the attributes of VMs, but not their disks...
 a complete backup of cluster 'lab' ...
 $ ls $SCRATCH/home/backups/manifests
 db@2...Z
@@ -46,3 +49,4 @@ db running
 $ blixard kill db >/dev/null; bytes_of volumes/pgdata
 3
 $ blixard plan delete nightly; clean_up
+blixard: warning: no plan saves db any longer...

@@ -52,6 +52,6 @@ $ eventually test ! -e volumes/data
 
 $ blixard volume create data size=2M storage=local; set_byte volumes/data 7; files=$(files_of volumes/data)
 $ mv $files $SCRATCH/lost; fails cat volumes/data/data 2>/dev/null; eventually has volumes/data state missing
-$ mv $SCRATCH/lost $files; follow storage/volumes.md#recover-a-missing-volume; bytes_of volumes/data
+$ mv $SCRATCH/lost $files; follow storage/volumes.md#recover-a-missing-volume; cat volumes/data/wait >/dev/null; bytes_of volumes/data
 7
 $ clean_up

@@ -58,6 +58,7 @@ health-reason backup plan nightly has failed
 health healthy
 $ blixard launch tiny pinned memory=64M node=beta --no-wait >/dev/null; cat vms/pinned/wait; blixard node drain beta
 running
+blixard: warning: node beta still has ... of its VMs...
 $ eventually grep ^stays nodes/beta/status; follow troubleshooting.md#a-drain-does-not-finish; cat $SCRATCH/output
 stays vms/2: no capacity: it requires node=beta...
 $ blixard node undrain beta; clean_up

@@ -4,6 +4,7 @@ $ head -c 8M /dev/urandom >$SCRATCH/large; for version in 1.1 2; do get site.app
 # A change of cors= applies at once, also to a token that the gateway knows.
 $ fails blixard set site cors=81-2.apps.example; blixard set site cors=HTTPS://81-2.apps.example:443/; value vms/site cors
 ... give a scheme and a host ...
+blixard: warning: ha=restart cannot act, because no other node suits the...
 https://81-2.apps.example
 $ allowed() { get 80-1.apps.example "${ann[@]}" -H Origin:https://81-2.apps.example -i | grep -i '^access-control-allow-origin: https://81-2'; }; eventually allowed
 

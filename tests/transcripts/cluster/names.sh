@@ -4,6 +4,7 @@ $ fails blixard write ctl 'set domain=*.apps.example'; fails blixard write ctl '
 ... guests' pages would share it with the dashboard admin.example; choose another
 $ for user in ann bob; do as $user list >/dev/null; declare -x "${user^^}=$(blixard token issue $user 2>/dev/null)"; done; ann=(-H "Authorization: Bearer $ANN")
 $ blixard launch web site memory=160M node=gamma ha=restart http=81,80,82,83 users=ann egress=none allow=22 check-grace=0s >/dev/null; eventually is_issued '..apps.example'
+blixard: warning: ha=restart cannot act, because no other node suits the...
 site is ready at https://site.apps.example
 
 # Every node serves every listed port, to those who may use the VM.

@@ -16,13 +16,16 @@ $ ctl router 'set node='; ctl router 'migrate node=beta'; eventually reaches a 1
 $ for vm in a b; do guest $vm 'for p in 80 81; do setsid nc -ll -p $p -e echo hello </dev/null >/dev/null 2>&1 & done'; done
 $ is_cut_off() { ! reaches a 10.72.0.5; }
 $ ctl a 'set egress=10.72.0.0/24:80 egress=10.72.0.5:81/udp'; eventually is_cut_off
+blixard: warning: egress= lists no name server...
 $ connects a 10.72.0.5 80; connects a 10.72.0.5 81
 hello
 blocked
 $ is_blocked() { [ "$(connects a 10.72.0.5 80)" = blocked ]; }
 $ ctl a 'set egress=none'; eventually is_blocked; reaches a 10.71.0.1 || connects b 10.71.0.5 80
+blixard: warning: egress= of a drops 10.72.0.0/24:80...
 hello
 $ ctl a 'set egress= nic-bandwidth=1M'; eventually reaches a 10.72.0.5; nft list ruleset | grep -c 'over 1 mbytes/second'
+blixard: warning: this lifts egress= of a...
 2
 
 # The card comes back after a restart, and its address is released with it.

@@ -1,6 +1,6 @@
 # Saves, pruning, verification and the off-site copy run together, and are killed at random. BLIXARD_SEED repeats a run.
 $ RANDOM=${BLIXARD_SEED:-1} dir=$SCRATCH/backups names='a b c'; export RESTIC_PASSWORD=sesame RESTIC_REPOSITORY=$SCRATCH/offsite RESTIC_CACHE_DIR=$SCRATCH/cache
-$ echo sesame | blixard secret set key; for name in $names; do launch $name disk=8M node=alpha; scribble $name 5 6; done
+$ echo sesame | blixard secret set key 2>/dev/null; for name in $names; do launch $name disk=8M node=alpha; scribble $name 5 6; done
 
 # Each guest keeps writing one of a few sectors to its first MiBs, so saves want the chunks that pruning has given up.
 $ for name in $names; do guest $name 'dd if=/dev/vda bs=1M skip=4 2>/dev/null | md5sum' | cut -c -32 >$SCRATCH/$name.sum; done
@@ -16,6 +16,7 @@ $ step() { case $((RANDOM % 8)) in 0) lab kill beta; lab start beta ;; 1 | 2) ki
 $ for turn in $(seq 120); do step 2>/dev/null || true; sleep $((RANDOM % 2)).$((RANDOM % 10)); blixard restore-vm $dir --check | sed '/ ok$/d'; done
 
 $ blixard plan pause often; cat backups/often/wait >/dev/null; check $dir; [ $(wc -l <$dir/expired) -gt 30 ]
+blixard: warning: it is paused, and saves nothing...
 $ copies=$(restic snapshots --json --tag complete | jq -r '.[].id'); [ -n "$copies" ]
 $ for copy in $copies; do rm -rf $SCRATCH/fetched; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/fetched --snapshot $copy >/dev/null; check $SCRATCH/fetched; done
 
@@ -23,3 +24,4 @@ $ for copy in $copies; do rm -rf $SCRATCH/fetched; blixard backup-dir fetch $RES
 $ blixard plan run often; blixard plan verify often; find $dir -name '*.new' -o -path '*/claims/*-*' -o -name offsite-staging; value backups/often offsite-held
 0
 $ blixard plan delete often; clean_up
+blixard: warning: no plan saves a, b...

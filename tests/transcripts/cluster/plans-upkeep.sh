@@ -5,6 +5,7 @@ $ indexes() { tail -n +2 $(ls $1/manifests/db@* | tail -1) | jq '.disk, .volumes
 $ run() { blixard plan run nightly && blixard backup db $SCRATCH/full >/dev/null && diff <(indexes $dir) <(indexes $SCRATCH/full); }
 $ scribble db 2; ctl db 'snapshot name=one'; scribble db 5; guest db 'dd if=/dev/zero of=/dev/vda bs=1M seek=1 count=1 conv=fsync 2>/dev/null'; run
 $ ctl db 'revert name=one'; ctl db start; scribble db 6; run
+blixard: warning: this also reverts the volume data...
 $ scribble db 7; ctl db 'remove-snapshot name=one'; ctl db 'set node='; ctl db 'migrate node=beta'; scribble db 4; run
 $ ls $dir/manifests | cut -d@ -f1 | xargs; ls $dir/clusters | wc -l; restic snapshots --json | jq length
 db db volume_spare volume_spare
@@ -28,6 +29,7 @@ $ as bob restore-vm --plan nightly --backup db --name stolen
 blixard: the backup 'db' was not found...
 [exit 1]
 $ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
+blixard: warning: --replace discards the present data on the disk of VM db...
 blixard: restored db from db@...
 1
 $ as ann restore-vm --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory

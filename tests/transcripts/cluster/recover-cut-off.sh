@@ -1,8 +1,10 @@
 # Gamma is only cut off, and the admin is wrong about it. The fence ends one guest, and the other runs on.
 $ blixard node cordon alpha beta; launch db disk=8M; blixard plan create often dir=$SCRATCH/backups node=beta every=1m keep-last=1 upkeep-every=1h
+blixard: warning: damaged chunks would go unnoticed...
 $ blixard launch tiny auto memory=128M disk=8M ha=restore max-loss=1h restore-after=20s 2>&1 | grep -c 'writes since the last backup.*quorum kills'
 1
 $ blixard node undrain beta; for vm in db auto; do stamp $vm one; done; blixard plan run often; blixard plan pause often; for vm in db auto; do stamp $vm two; done
+blixard: warning: it is paused, and saves nothing...
 $ old=$(value vms/db pid); lab partition gamma; eventually has nodes/gamma state lost; value vms/auto recovery; lab qemu gamma; test "$REPLY" = "$old "
 waiting
 
@@ -29,3 +31,4 @@ two
 two
 : one
 $ blixard volume set {db,auto}-root-kept protect=no; blixard plan delete often; clean_up
+blixard: warning: no plan saves db, auto any longer...

@@ -5,12 +5,14 @@ $ blixard new vms name=db image=blank memory=128M disk=2M firmware=uefi tpm=yes 
 $ firmware() { head -c 32 /dev/zero; printf '\060\0\0\0\0\0\0\0%s' $1; }; firmware _FVHvars >$SCRATCH/efivars; firmware _TPMkeys >$SCRATCH/tpm
 $ for file in efivars tpm; do cat $SCRATCH/$file >vms/db/$file; done; new_vm proxy 2; new_vm grown 3; ctl db 'attach volume=data'; ctl proxy 'attach volume=cache'; blixard node undrain beta
 $ blixard plan create often dir=$dir node=beta keep-last=2; blixard plan run often
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ set_byte vms/db 4; set_byte volumes/data 5; blixard plan run often; set_byte vms/db 6; set_byte volumes/data 7; ctl grown 'attach volume=late'
 $ chunk=$( (head -c 64K /dev/zero | tr '\0' '\5'; cat /dev/zero) | head -c 1M | sha256sum | cut -c -64); rm $dir/chunks/${chunk::2}/$chunk
 $ lab kill gamma; eventually has nodes/gamma state lost; blixard restore-vm --plan often --missing
 blixard: ...'blixard node recover NODE'
 [exit 1]
-$ echo n | script -qc 'blixard node forget gamma' /dev/null | grep -c 'blixard node recover'
+$ echo n | script -qc 'blixard node forget gamma' /dev/null | grep -c -m 1 'blixard node recover'
 1
 $ blixard node recover gamma --dry-run
 vm ...
@@ -48,3 +50,4 @@ $ blixard volume set $kept protect=no; value vms/db kept-volumes; blixard volume
 db-root-kept data-kept
 db-root-kept
 $ blixard plan delete often; clean_up
+blixard: warning: no plan saves db, proxy...

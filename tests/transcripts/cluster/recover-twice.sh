@@ -16,3 +16,4 @@ $ lab start beta; eventually has volumes/db-root-kept2 state ready; bytes_of vol
 3 4
 db-root-kept db-root-kept2
 $ blixard volume set db-root-kept{,2} protect=no; blixard plan delete on-alpha on-gamma; clean_up
+blixard: warning: no plan saves db any longer...

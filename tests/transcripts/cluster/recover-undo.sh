@@ -1,6 +1,8 @@
 # The VM runs on beta, and its backups are on alpha. It gets a stamp for each of its histories.
 $ blixard node cordon alpha gamma; blixard volume create data size=8M; launch db disk=16M volume=data ha=restore max-loss=1h restore-after=1h
 $ blixard node undrain gamma; blixard plan create often dir=$SCRATCH/backups node=alpha keep-last=1
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ stamp db early; ctl db 'snapshot name=early'; stamp db saved; blixard plan run often; stamp db unsaved; value . health
 healthy
 $ qemu=$(value vms/db pid); lab kill beta; kill -KILL $qemu; eventually has nodes/beta state lost; blixard node recover beta | tail -1; stamps db
@@ -8,6 +10,7 @@ db is running on gamma, from db@...; kept volumes: db-root-kept data-kept
 : saved
 data: data saved
 $ stamp db recovered; blixard plan run often; blixard stop db >/dev/null; blixard vm undo-recovery db
+blixard: warning: a run of plan often also prunes...
 blixard: ...on node 'beta'; try again when it is back
 [exit 1]
 
@@ -26,6 +29,7 @@ data: data unsaved
 everything
 db would lose more than its max-loss=
 $ blixard plan run often; value . health; blixard restore-vm --plan often --list | grep -c '^db@'
+blixard: warning: a run of plan often also prunes...
 healthy
 1
 
@@ -35,14 +39,18 @@ $ blixard kill db >/dev/null; blixard vm undo-recovery db kept=data-kept2; ctl d
 data: data recovered
 $ blixard kill db >/dev/null; eventually has volumes/db-root-kept state ready; blixard vm undo-recovery db kept=data-kept
 $ cat vms/db/wait >/dev/null; ctl db 'revert name=early'; ctl db start; stamps db
+blixard: warning: this also reverts the volume data...
 : early
 data: data early
 $ ctl db 'attach volume=data-kept2'; value vms/db warning; ctl db 'detach volume=data-kept2'
+blixard: warning: no backup saves the kept volume 'data-kept2' until you...
+blixard: warning: ha=restore may be unable to act...
 ...no backup saves the kept volume 'data-kept2'...
 
 # The host shuts down, and stays off. The plan has saved the stopped disks, so neither VM loses anything.
 $ blixard node cordon gamma; launch nap disk=8M ha=restore max-loss=1h restore-after=1h; blixard node undrain gamma
 $ blixard plan run often; stamp db last; stamp nap last; ctl nap suspend
+blixard: warning: a run of plan often also prunes...
 $ echo stopping >$SCRATCH/system-state; lab stop beta; rm $SCRATCH/system-state; value vms/db would-lose; value vms/nap would-lose
 nothing
 nothing
@@ -52,3 +60,4 @@ data: data last
 : last
 $ lab start beta; for name in $(value vms/db kept-volumes) nap-root-kept; do eventually has volumes/$name state ready; blixard volume set $name protect=no; done
 $ blixard plan delete often; clean_up
+blixard: warning: no plan saves db, nap any longer...

@@ -3,6 +3,8 @@ $ blixard node cordon alpha beta; blixard volume create data size=8M; dir=$SCRAT
 $ launch db disk=8M tags=saved; ctl db 'attach volume=data'; launch web disk=8M after=db tags=saved
 $ new_vm idle 1 tags=saved; new_vm unsaved 2; launch diskless; blixard node undrain beta
 $ blixard plan create often dir=$dir node=alpha tag=saved keep-last=3
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ stamp db one; scribble db 2 5; scribble web 1; db_sums=$(sums db); blixard plan run often; ip=$(value vms/db ip)
 
 # The newest backup of db is damaged in its volume, and that of web was made by hand.
@@ -53,3 +55,4 @@ $ bytes_of vms/unsaved; value vms/unsaved recovery; value vms/db node
 2
 beta
 $ blixard volume set {data,db-root,web-root,idle-root}-kept protect=no; blixard plan delete often; clean_up
+blixard: warning: no plan saves db, web...

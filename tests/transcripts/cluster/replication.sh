@@ -5,6 +5,7 @@ $ gamma=$(pgrep -f "^[^ ]*blixard serve .*--data $SCRATCH/gamma/data"); on_gamma
 $ on_gamma tc qdisc add dev eth0 root tbf rate 4mbit burst 32k latency 50ms
 $ blixard plan create often dir=$SCRATCH/backups node=alpha keep-last=2 every=10s
 blixard: warning: it saves the whole cluster and prunes every 10s; set upkeep-every=1h...
+blixard: warning: damaged chunks would go unnoticed...
 $ is_saved_after() { [[ $(value vms/$1 recovery-point) > $2 ]]; }; save_anew() { eventually is_saved_after $1 $(date -u +%FT%T.%3NZ); }
 $ save_anew db
 

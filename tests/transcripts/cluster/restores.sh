@@ -1,4 +1,6 @@
 $ dir=$SCRATCH/backups; blixard plan create nightly dir=$dir keep-last=2; run() { blixard plan run nightly; }
+blixard: warning: damaged chunks would go unnoticed...
+blixard: warning: it has no every=, and no recent backup...
 $ new_vm web 1 tags=prod; new_volume data 10; run; new_volume logs 20; ctl web 'attach volume=data'; ctl web 'attach volume=logs'
 
 # A volume's newest data may be in the backup of its VM, also if it was never saved alone.
@@ -21,12 +23,16 @@ $ rehearse; blixard delete --volumes trial; blixard volume list | wc -l
 
 # The last backups of a volume that leaves the plan stay.
 $ blixard plan set nightly tag=prod keep-last=1; ctl web 'detach volume=logs'; run 2>/dev/null; run; ls $dir/manifests | cut -d@ -f1 | xargs
+blixard: warning: this lowers keep-last= of plan nightly...
+blixard: warning: a run of plan nightly also prunes...
 blixard: warning: it no longer covers volume 'logs', whose last backup is web@...
 web web
 $ blixard plan set nightly tag=; set_byte volumes/logs 21; run
+blixard: warning: a run of plan nightly also prunes...
 
 # A run notices lost files, and so does a restore.
 $ blixard volume set logs protect=yes; rm -r $(files_of volumes/logs); run
+blixard: warning: a run of plan nightly also prunes...
 blixard: volume logs: ...
 [exit 1]
 $ rm -r $(files_of vms/web); blixard restore-vm $dir --missing >/dev/null; bytes_of vms/web volumes/{data,logs}
@@ -69,6 +75,7 @@ $ sees() { as $1 restore-vm --plan nightly --list | sed '1d; s/@.*//' | uniq | x
 ann:
 bob:
 $ blixard set web owner=ann; run; ctl web 'detach volume=data'; blixard set web owner=bob; blixard delete web; sees ann; sees bob
+blixard: warning: a run of plan nightly also prunes...
 ann: volume_data
 bob: web
 $ as ann new vms name=web image=tiny >/dev/null; as ann restore-vm --plan nightly --backup web --name stolen; blixard delete web

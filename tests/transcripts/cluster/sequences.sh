@@ -42,13 +42,16 @@ $ blixard set web tpm=no boot-order=disk,cdrom expires=0 snapshot-every=0; start
 warm
 ...will stay after it is deleted; expire-volumes=yes deletes them with it
 $ stamp copy two; blixard snapshot revert copy forked; stamps copy
+blixard: warning: this also reverts the volume data-4...
 : one
 data: data one
 $ copied=volumes/$(value vms/copy volumes); blixard set copy expire-volumes=yes expires=2s; eventually test ! -e $copied/status
+blixard: warning: copy will be deleted in 2s...
 
 # A guest outlives a revert to damaged memory.
 $ damage() { echo damage | dd of=$(echo $SCRATCH/alpha/data/vms/$(value vms/web id)/*.memory) bs=1M seek=9 conv=notrunc status=none; }
 $ stamp web three; damage; blixard snapshot revert web warm; count web; stamps web
+blixard: warning: this also reverts the volume data...
 blixard: ...it is damaged...stop the VM to revert only its disks
 1
 : three

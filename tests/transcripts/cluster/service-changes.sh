@@ -4,6 +4,7 @@ $ for name in data blank extra; do blixard volume create $name size=8M; done
 $ up one db cmd="sh -c '$service'; true" env=A=1 env=B=private secret=WORD:word disk=200M 2>/dev/null; started; guest db 'echo first boot >/dev/console'
 $ blixard run 'echo $A $B $WORD' vm=db env=B=own -f; printf new | blixard secret set word; value vms/db next-start
 1 own sesame-4711
+blixard: warning: these VMs keep the old value until they restart...
 secret=WORD:word
 
 # += keeps the other items. The first volume of a directory takes over its files.
@@ -42,7 +43,7 @@ before
 $ blixard set db image=two 2>/dev/null; again db; guest db 'cat /version; echo new >/data/row'; value vms/db/snapshots/before image
 2
 one
-$ answer y 'snapshot revert db before' 'taken with image=one'; guest db 'cat /version /data/row'; value vms/db image
+$ answer y 'snapshot revert db before --yes' 'taken with image=one'; guest db 'cat /version /data/row'; value vms/db image
 taken with image=one
 1
 old

@@ -45,6 +45,8 @@ $ guest web 'touch /tmp/app-1'; guest plain 'echo $A $WORD $(cat $FILE)'; blixar
 1 own sesame-4711
 $ blixard set plain owner=ann; guest plain 'echo $A $WORD'
 blixard: warning: plain needs a restart for secret=
+blixard: warning: with its new owner, plain loses the secret word...
+blixard: warning: after=web names no VM that its owner may use...
 1
 $ blixard set plain protect=yes 2>/dev/null; blixard delete --force plain web; value vms/plain state; ls vms/web/status
 blixard: ...protected...
@@ -55,6 +57,7 @@ $ blixard set plain protect=no 2>/dev/null; blixard delete --force plain
 
 # A failure has its exit status and its last lines.
 $ image bare : '"Entrypoint": [""], "Cmd": ["sh", "-c", "echo no password; exit 42"]'; up bare bad
+blixard: warning: every operator can boot 'bare' and read its files...
 blixard: VM bad failed: the entry point exited with 42; ...
   no password
 [exit 1]
@@ -68,6 +71,7 @@ $ blixard delete --force bad
 
 # s6-overlay is PID 1, and exec sees its processes.
 $ image s6 'mkdir etc/s6-overlay' '"StopSignal": "SIGRTMIN+3"'
+blixard: warning: every operator can boot 's6' and read its files...
 $ up s6 init cmd='trap "echo stopping $$; exit 3" 37; echo waiting; sleep 1d & wait'; logged init waiting; guest init 'cat /proc/1/comm'
 sh
 $ blixard stop init; grep -ao 'stopping 1' vms/init/log
@@ -76,6 +80,7 @@ stopping 1
 
 # Jobs get their account's home, and the image's files in /work.
 $ image job 'mkdir work; echo kept >work/file' '"User": "app", "Cmd": ["cat", "file"]'; run() { blixard run "$@" image=job memory=160M -f; }
+blixard: warning: every operator can boot 'job' and read its files...
 $ run 'echo $HOME $USER $(cat file); touch new'; run entrypoint=$'sh\n-c' argv='echo $(id -u) $PWD' user=7 workdir=/etc
 /home/app app kept
 7 /etc

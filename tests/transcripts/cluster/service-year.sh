@@ -42,7 +42,7 @@ old
 
 # A volume fills up, and grows.
 $ guest cache 'cat /dev/zero >/data/filler || true' 2>/dev/null; eventually grep '/data=100%' vms/cache/status; value vms/cache warning
-/data is 100% full: delete files, or raise the size= of its volume
+/data is 100% full; delete files, or raise the size= of its volume
 $ blixard volume set rdata size=64M >/dev/null; sed -i 's/size=16M/size=64M/' $stack/spec; eventually sh -c '! grep ^warning vms/cache/status'; step grown
 $ timeout 5 cat vms/cache/events | grep -o 'file system .*'
 file system full: /data is ...% full

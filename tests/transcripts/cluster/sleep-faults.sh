@@ -19,6 +19,7 @@ hello
 
 # No client undoes a person's suspend.
 $ falls_asleep site; blixard suspend site; get site.apps.example; fails blixard exec -n site -- true; clean_up
+blixard: warning: site was asleep, and clients no longer wake it...
 site suspended
 The VM is not running.
 blixard: VM site is suspended; start it with 'blixard start site'

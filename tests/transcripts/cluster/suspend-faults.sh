@@ -33,6 +33,7 @@ $ ctl dev suspend; qemu-io -c 'write 1M 512' $dir/disk.qcow2 >/dev/null; blixard
 blixard: ...its disk has changed since...
 [exit 1]
 $ blixard kill dev; blixard start dev; guest dev 'test ! -e /dev/count'; ls $dir | grep layer
+blixard: warning: this discards the saved memory of dev...
 dev stopped
 dev running
 [exit 1]
@@ -53,6 +54,7 @@ warm
 blixard: ...over quota...
 [exit 1]
 $ blixard image import grub /usr/lib/grub-rescue/grub-rescue-cdrom.iso; blixard launch grub silent memory=128M disk=8M --no-wait >/dev/null
+blixard: warning: every operator can boot 'grub' and read its files...
 ready
 $ cat vms/silent/wait; ctl silent suspend; ctl silent resume; ctl silent 'snapshot name=warm memory=yes'; blixard fork silent/warm
 running

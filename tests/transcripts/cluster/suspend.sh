@@ -28,6 +28,7 @@ warm
 3
 beta
 $ blixard snapshot revert dev warm; count dev; stamps dev
+blixard: warning: this also reverts the volume data...
 3
 : one
 data: data one
@@ -36,6 +37,7 @@ $ stamp dev three; copy=$(blixard fork dev/warm expire-volumes=no); count $copy;
 : one
 data: data one
 $ ctl dev 'set cpus=2'; ctl dev 'revert name=warm'; ctl dev suspend
+blixard: warning: dev needs a restart for cpus=2...
 blixard: ...was saved with cpus=1; stop the VM to revert only its disks...
 blixard: ...it needs a restart for cpus=2...
 [exit 1 1]

@@ -2,7 +2,7 @@
 $ follow() { documented cluster/two-hosts-and-a-witness.md $1 | sed "s|/srv|$SCRATCH|; s/memory=1G/memory=384M/; s/restore-after=10m/restore-after=10s/" >$SCRATCH/script; timeout 300 env -C $SCRATCH sh -e script; }
 $ blixard --at "unix!$SCRATCH/beta/data/sock" image import postgres $BLIXARD_POSTGRES member=old; printf sesame | blixard secret set pg
 ready
-$ blixard node cordon gamma; follow 3 >/dev/null; blixard node undrain gamma; value vms/db node; follow 4; value . health
+$ blixard node cordon gamma; follow 3 >/dev/null; blixard node undrain gamma; value vms/db node; follow 4; value . health; tail -n +2 risks
 beta
 recovery-point 20...Z
 would-lose ...s
@@ -34,4 +34,8 @@ db ready
 blixard_cluster_vm_max_loss_seconds{vm="1",name="db"} 300...
 $ die; eventually has vms/db node gamma; rows
 110|210
-$ return_beta; blixard plan delete minutely; blixard volume set pgdata-kept db-root-kept protect=no; clean_up
+
+# The how-to leaves no risk. The pause was the choice of this test.
+$ return_beta; blixard plan resume minutely; eventually has . risks 0; tail -n +2 risks
+$ blixard plan pause minutely; cat backups/minutely/wait >/dev/null
+$ blixard plan delete minutely; blixard volume set pgdata-kept db-root-kept protect=no; clean_up

@@ -11,6 +11,8 @@ $ grep -c '^adapter' nodes/alpha/status
 [exit 1]
 
 # A plan beside the disk warns, and protects nothing. The warning follows the VM.
+# The plans of this test run only by hand.
+$ blixard risks accept unverified; blixard risks accept plan-unscheduled
 $ launch db disk=8M node=beta; blixard set db node=; value vms/db would-lose; blixard plan create one dir=$SCRATCH/one node=beta
 everything
 blixard: warning: its directory is on the same host as the disks of db, so 'node recover beta' cannot use these backups...
@@ -21,6 +23,7 @@ blixard_cluster_vm_unsaved_disks{vm="1",name="db"} 1
 $ blixard migrate db --to gamma; value backups/one warning; value vms/db would-lose; blixard plan set one node=gamma
 gamma
 ...s
+blixard: warning: the backups of plan one stay in ...
 blixard: warning: its directory is on the same host as the disks of db...
 
 # The witness holds a directory. The figure follows the clock, although the VM does not change.
@@ -31,7 +34,8 @@ $ blixard volume create cache size=8M backup=no; ctl db 'attach volume=cache'; v
 cache
 1
 $ ctl db kill; blixard plan run two; value vms/db would-lose; blixard plan verify two
-nothing
+unsaved-disks
 
 # It keeps the quorum when a host is lost.
 $ lab kill beta; eventually has nodes/beta state lost; blixard set db note=written; lab start beta; blixard plan delete one two; clean_up
+blixard: warning: no plan saves db any longer...

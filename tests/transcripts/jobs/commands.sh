@@ -58,3 +58,11 @@ blixard: job 1 was not found...
 $ script -qec "blixard run 'sleep 1; echo done' --follow" /dev/null | tr '\r' '\n' | grep -o 'job [0-9]*: no output yet\|done' | sed 's/[0-9][0-9]*/N/' | uniq
 job N: no output yet
 done
+
+# A job that has succeeded may still have lost its workers.
+$ blixard run 'sleep 1000 & echo started' -f 2>&1
+started
+blixard: job ...: warning: ...killed...
+$ blixard wait $(blixard run 'sleep 1000 &') 2>&1
+... succeeded
+blixard: warning: job ...killed...

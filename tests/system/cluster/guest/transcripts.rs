@@ -208,6 +208,11 @@ fn a_call_gives_its_outcome_on_every_frontend() {
 }
 
 #[test]
+fn a_write_has_the_same_warnings_on_every_frontend() {
+    run(local, 1, "risks");
+}
+
+#[test]
 fn jobs_start_from_a_template() {
     run(local, 1, "job-templates");
 }

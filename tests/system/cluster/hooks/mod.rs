@@ -140,3 +140,21 @@ fn answers_and_verbs_steer_the_deliveries() {
     assert_eq!(receiver.requests().len(), 7);
     assert!(!node.read("log").contains(":8001"));
 }
+
+#[test]
+fn the_test_of_a_disabled_users_hook_says_that_events_are_not_delivered() {
+    let lab = Lab::new(1);
+    let (nodes, receiver) = (cluster(&lab, 1), Receiver::default());
+    let node = &nodes[0];
+    receiver.listen(&lab, 0, 8001);
+    node.write("users/new", "name=leaver role=admin").unwrap();
+    node.new_object("hooks/new", "url=http://127.0.0.1:8001/ events=vm.failed format=text allow-private=yes").unwrap();
+    node.write("hooks/1/ctl", "set owner=leaver").unwrap();
+    node.write("users/leaver/ctl", "disable").unwrap();
+    node.write("hooks/1/ctl", "test").unwrap();
+    let body = receiver.await_requests(1).remove(0).body;
+    assert!(body.contains("but no events: its owner is disabled"), "{body}");
+
+    node.write("hooks/1/ctl", "set owner=root\ntest").unwrap();
+    assert!(receiver.await_requests(2)[1].body.contains("Hook 1 works"));
+}

@@ -62,6 +62,23 @@ fn a_running_guest_is_snapshotted_merged_and_reverted_across_crashes() {
 }
 
 #[test]
+fn the_revert_of_a_protected_guest_can_be_undone() {
+    let node = Node::qemu();
+    assert_eq!(node.new_vm("name=web image=tiny memory=128M disk=64M restart=never protect=yes").unwrap(), 1);
+    run(&node, "ctl start; cat vms/web/ready; put 0 a; ctl snapshot name=one; put 0 b; put 1 c");
+    let revert = |name: &str| {
+        run(&node, &format!("blixard snapshot revert web {name}; cat vms/web/ready"));
+        run(&node, "echo $(get) $(ls -d vms/web/snapshots/*/ | cut -d/ -f4)")
+    };
+    assert_eq!(revert("one"), "a before-revert-2 one");
+    run(&node, "put 2 d");
+    assert_eq!(revert("before-revert-2"), "bc before-revert-3 one");
+    assert_eq!(revert("before-revert-3"), "ad before-revert-4 one");
+    run(&node, "ctl set protect=no; ctl kill");
+    node.delete(1);
+}
+
+#[test]
 fn no_write_is_lost_when_a_merge_of_the_active_layer_is_interrupted() {
     let mut node = Node::qemu();
     assert_eq!(node.new_vm("name=web image=tiny memory=128M disk=64M restart=never").unwrap(), 1);

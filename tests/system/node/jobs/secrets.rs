@@ -131,11 +131,17 @@ fn an_export_is_checked_against_the_current_key() {
     let (data, away) = (node.data().display().to_string(), node.dir().join("away").display().to_string());
     sh(&node, &format!("blixard cluster key rotate && mkdir -p {away}/ca && cp {data}/ca/cluster.key {away}/ca"));
     let export = format!("cluster key export --data {away}");
+    let is_exported = || node.value("secrets/status", "exported").unwrap();
+    assert_eq!(is_exported(), "no");
     assert_eq!(sh(&node, &format!("blixard {export} 2>&1 >/dev/null")), "");
+    assert_eq!(is_exported(), "yes");
     sh(&node, "blixard cluster key rotate");
     assert!(sh_error(&node, &format!("blixard {export}")).contains("lacks the current cluster key"));
     let offline = sh(&node, &format!("blixard --at unix!{away}/sock {export} --out {away}/saved 2>&1"));
     assert!(offline.contains("warning: cannot check") && Path::new(&away).join("saved").exists(), "{offline}");
+    assert!(offline.contains("the cluster has not recorded that") && is_exported() == "no", "{offline}");
+    sh(&node, "echo exported > secrets/ctl");
+    assert_eq!(is_exported(), "yes");
 }
 
 #[test]

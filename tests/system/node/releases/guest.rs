@@ -67,7 +67,7 @@ fn resume_and_revert(node: &Node) {
         skip::report("the resume, because KVM cannot load the memory of an emulated CPU");
     }
 
-    assert_eq!(run(node, "", "blixard kill db && blixard snapshot revert db one"), "db stopped\n");
+    assert_eq!(run(node, "", "{ blixard kill db && blixard snapshot revert db one; } 2>/dev/null"), "db stopped\n");
     assert_byte(node, "vms/db/disk", BOOT_COUNT, 1);
     assert_byte(node, "volumes/data/data", "1M", 7);
 }
