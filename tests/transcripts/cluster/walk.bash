@@ -103,10 +103,10 @@ fill() {
         exec 2>/dev/null; fill $root $2; [ ! -e $DATA ] || fill $DATA ${2^}"
 }
 
-# discard BLOCK
+# discard BLOCK: flushes too, because a killed QEMU may lose a discard that it has only cached.
 discard() {
     inside "for disk in $root $DATA; do
-        if [ -b \$disk ]; then blkdiscard -o $(($1 << 16)) -l 65536 \$disk; fi
+        if [ -b \$disk ]; then blkdiscard -o $(($1 << 16)) -l 65536 \$disk; sync \$disk; fi
         if [ -f \$disk ]; then
             dd if=/dev/zero of=\$disk bs=64k seek=$1 count=1 conv=fsync,notrunc; fstrim /.blixard/private/changes
         fi
@@ -222,6 +222,8 @@ delete_kept_volumes() {
 lose_host() {
     local kept
     has vms/g node beta || blixard migrate g || return
+    # The plan exists only for this recovery.
+    blixard risks accept no-longer-saved || return
     inside sync && blixard plan create walk "dir=$SCRATCH/backups" node=alpha vms=g && blixard plan run walk || return
     blixard node demote beta && eventually has . raft-voters 1 || return
     lab kill beta
