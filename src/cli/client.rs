@@ -191,6 +191,8 @@ pub(super) enum ClientCommand {
     Diff(specs::SpecFile),
     /// Create and change objects so that they match a spec file
     Apply(specs::Apply),
+    /// Change a VM's attributes in $VISUAL or $EDITOR
+    Edit(super::edit::Edit),
     #[command(skip)]
     Object(super::objects::ObjectCommand),
     /// After `vm`, a number is a VM too.
@@ -346,6 +348,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Export { objects } => specs::export(client, objects).await,
         ClientCommand::Diff(file) => return file.diff(client).await,
         ClientCommand::Apply(apply) => apply.run(client).await,
+        ClientCommand::Edit(edit) => edit.run(client).await,
         ClientCommand::Ssh(ssh) => ssh.run(client, &connection.as_arguments()?).await,
         ClientCommand::Inventory(inventory) => inventory.run(client, &connection.as_arguments()?).await,
         ClientCommand::Forward(forward) => forward.run(client).await,

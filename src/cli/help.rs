@@ -15,7 +15,7 @@ Blixard runs virtual machines, containers and jobs on a cluster.
   blixard launch nginx site publish=8080:80   run it as a service
   blixard run 'uname -a' --follow             run a job
 
-VMs:      list show launch start stop restart update kill set rename delete
+VMs:      list show launch start stop restart update kill set edit rename delete
 Guests:   shell exec ssh cp logs console forward cpu share
 Copies:   snapshot clone fork migrate backup dump changes
 Jobs:     run jobs wait cancel

@@ -14,6 +14,7 @@ mod context;
 mod dashboard;
 mod dispatch;
 mod dump;
+mod edit;
 mod exported_passwords;
 mod files;
 mod grammar;

@@ -91,13 +91,17 @@ async fn print_whole_export(client: &Cluster) -> Result<(), Failure> {
 }
 
 /// Whether the line is that of `[KIND/]NAME`.
-fn describes(line: &str, object: &str) -> bool {
+pub(super) fn describes(line: &str, object: &str) -> bool {
     let Some((noun, rest)) = line.split_once(" name=") else { return false };
     let (kind, name) = object.split_once('/').unwrap_or((noun, object));
     rest.split(' ').next() == Some(name) && blixard_command::kind::named(kind).is_some_and(|kind| kind.noun == noun)
 }
 
 impl SpecFile {
+    pub(super) fn at(path: &Path) -> SpecFile {
+        SpecFile { file: Some(path.to_owned()), option: None, prune: false }
+    }
+
     fn path(&self) -> &Path {
         self.file.as_deref().or(self.option.as_deref()).unwrap_or(Path::new("-"))
     }
@@ -109,6 +113,11 @@ impl SpecFile {
     }
 
     fn read(&self) -> Result<Vec<u8>, Failure> {
+        self.read_with_files_in(self.path().parent().unwrap_or(Path::new("")))
+    }
+
+    /// A relative path in a `file=` starts at `directory`.
+    pub(super) fn read_with_files_in(&self, directory: &Path) -> Result<Vec<u8>, Failure> {
         let read = || {
             let source: Box<dyn Read> = if self.path() == Path::new("-") {
                 Box::new(io::stdin())
@@ -129,11 +138,11 @@ impl SpecFile {
             }
         };
         let text = read().map_err(|error| Failure::LocalFile { path: self.path().to_owned(), error })?;
-        local_files::in_spec(&text, self.path().parent().unwrap_or(Path::new("")))
+        local_files::in_spec(&text, directory)
     }
 
     /// Returns the node's report.
-    async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
+    pub(super) async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
         let last = format!("\n{verb} prune={}\n", yes_no::print(self.prune));
         for chunk in text.chunks(file.write_max()).chain([last.as_bytes()]) {
             file.write_with_timeout(Some(TIMEOUT), 0, chunk).await.map_err(at(&self.path().to_string_lossy()))?;
@@ -155,7 +164,7 @@ impl Apply {
 }
 
 /// A loss is a reason to ask only a person, who gets one question for the whole report.
-fn confirm_report(report: &str) -> Result<(), Failure> {
+pub(super) fn confirm_report(report: &str) -> Result<(), Failure> {
     let (mut losses, mut warnings, mut deletions) = (String::new(), String::new(), String::new());
     for line in report.split_inclusive('\n').filter(|line| !line.starts_with(NOTE_PREFIX)) {
         if let Some(loss) = line.strip_prefix(LOSS_PREFIX) {
@@ -186,6 +195,6 @@ fn confirm_deletions(deletions: &str) -> Result<(), Failure> {
     Err(Failure::Object(format!("nothing was changed; add --yes to confirm these:\n{}", deletions.trim_end())))
 }
 
-async fn open_apply(client: &Cluster) -> Result<ClientFile, Failure> {
+pub(super) async fn open_apply(client: &Cluster) -> Result<ClientFile, Failure> {
     client.ninep().open(PATH, open::READ_WRITE).await.map_err(at(PATH))
 }

@@ -34,7 +34,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "df du", "'blixard storage list' shows the space of each storage, and 'blixard node list' that of the nodes"),
     ("", "build compose up down push", DOCKER_IN_VM),
     ("", "container containers instance", "leave this word out, as in 'blixard list' or 'blixard stop VM'"),
-    ("", "config edit", SET),
+    ("", "config", SET),
     ("", "upgrade", "'blixard update VM' gives a container the newest version of its image"),
     ("", "resize", "'blixard set VM disk=+5G' grows a disk, and 'blixard set VM memory=2G' changes the memory"),
     ("", "tag label", "'blixard set VM tags+=TAG' tags a VM"),

@@ -31,6 +31,11 @@ fn spec_files_are_exported_compared_and_applied() {
 }
 
 #[test]
+fn a_vm_is_changed_in_an_editor() {
+    run_transcript(&simulated(), "bash", "edit.sh");
+}
+
+#[test]
 fn large_files_pass_through_spec_files_and_backups() {
     let other = simulated();
     let dial = other.dial();

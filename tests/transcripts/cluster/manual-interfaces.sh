@@ -75,6 +75,9 @@ $ documented interfaces/specs.md#write-a-spec-file | sed 's/^    //; s/image=deb
 $ follow interfaces/specs.md#apply-a-spec-file; value vms/web owner; value volumes/data size; blixard diff $HOME/lab.blx
 ann
 20G
+$ VISUAL='sed -i s/tags=prod/tags=test/' follow interfaces/specs.md#change-one-vm-in-an-editor; output; blixard apply $HOME/lab.blx
+change vm web: tags prod -> test
+change vm web: tags test -> prod
 # diff exits with 1, because it finds the queue to prune.
 $ sed -i '/^queue /d' $HOME/lab.blx; here='/diff/s/$/ || [ $? = 1 ]/; /apply/s/$/ --yes/'
 $ follow interfaces/specs.md#delete-what-the-file-no-longer-has; output; test ! -e jobs/queues/builds
