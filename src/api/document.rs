@@ -3,8 +3,3 @@
 /// An empty write at this offset fails if the data that was written so far would not be saved. The file stays open for
 /// more.
 pub const CONFIRM_OFFSET: u64 = 0xB5 << 56;
-
-/// Whether the writable file of this name takes one document, and answers a write at [`CONFIRM_OFFSET`].
-pub fn takes_document(name: &str) -> bool {
-    matches!(name, "state" | "userdata" | "efivars" | "tpm")
-}

@@ -2,6 +2,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+pub mod behaviour;
 pub mod call;
 pub mod document;
 pub mod dump;

@@ -3,8 +3,9 @@
 use super::{spec_file, userdata};
 use crate::job_link::{Link, await_end};
 use crate::job_warnings::{read_ended, warn_of_end};
+use blixard_api::behaviour::{Behaviour, Writes};
 use blixard_api::call::{Line, Outcome, asks_for_call_reply};
-use blixard_api::document::{CONFIRM_OFFSET, takes_document};
+use blixard_api::document::CONFIRM_OFFSET;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, print_array, print_error};
@@ -203,8 +204,9 @@ pub(super) async fn write(
         };
     }
     let mut data = given.map_or_else(read_stdin, Ok)?;
+    let writes = Behaviour::of_path(path).writes;
     // This is the whole text, and the server would wait for the rest of its last line.
-    if path.ends_with("/routes") && attrs::check_not_split(&data).is_err() {
+    if writes == Writes::ChunkedText && attrs::check_not_split(&data).is_err() {
         data.push(b'\n');
     }
     if path.ends_with("/userdata") && !append {
@@ -221,14 +223,13 @@ pub(super) async fn write(
     let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
     let wait_file = WaitFile::open_if_requested(client, dir, wait).await?;
     file.write(0, &data).await.map_err(at(path))?;
-    let name = path.rsplit('/').next().unwrap_or_default();
-    if takes_document(name) {
+    if writes.takes_document() {
         file.write(CONFIRM_OFFSET, &[]).await.map_err(at(path))?;
     }
-    // Closing a job's `in` file ends its input, and closing these others commits them.
-    match name {
-        "in" | "userdata" | "value" | "data" | "disk" | "routes" => file.close().await.map_err(at(path))?,
-        _ => drop(file),
+    if writes.acts_at_close() {
+        file.close().await.map_err(at(path))?;
+    } else {
+        drop(file);
     }
     if let Some(prepared) = prepared {
         prepared.report(client, "").await;

@@ -1,7 +1,8 @@
 //! An open file of the tree, whose errors have its path.
 
 use crate::{Cluster, Code, Error};
-use blixard_api::document::{CONFIRM_OFFSET, takes_document};
+use blixard_api::behaviour::Behaviour;
+use blixard_api::document::CONFIRM_OFFSET;
 use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
@@ -53,7 +54,7 @@ impl File {
 
     /// Fails if this file takes a document, and has only a part of one. The close could not report that.
     pub(crate) async fn confirm(&self) -> Result<(), Error> {
-        if !takes_document(self.path.rsplit('/').next().unwrap_or_default()) {
+        if !Behaviour::of_path(&self.path).writes.takes_document() {
             return Ok(());
         }
         match self.raw.write(CONFIRM_OFFSET, &[]).await {

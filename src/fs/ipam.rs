@@ -10,7 +10,7 @@ use crate::core::views::{build, cell, owned};
 use blixard_api::view;
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
-use blixard_fs_tree::OpenMode;
+use blixard_fs_tree::{Behaviour, OpenMode};
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
 use blixard_text::{
     Attr, Message, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339,
@@ -24,6 +24,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Text(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per address pool",
     },
@@ -31,6 +32,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes, read the new pool's number",
     },
@@ -38,6 +40,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all pools as a JSON array",
     },
@@ -50,6 +53,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -57,6 +61,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Text(status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the pool's network and services, as `key value` lines",
     },
@@ -64,6 +69,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "leases",
         content: FileContent::Text(leases),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per lease",
     },
@@ -71,6 +77,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "json",
         content: FileContent::Live(one_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

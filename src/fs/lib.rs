@@ -72,7 +72,6 @@ impl Server {
             Arc::new(Drafts::default()),
             Arc::new(dump::Readers::new()),
             Arc::new(dump::Supplies::default()),
-            Arc::new(vms::disk::write::FinalSizes::default()),
             Arc::new(ExplainCache::default()),
             Arc::new(Followers::default()),
             Arc::new(LogIndexCache::default()),

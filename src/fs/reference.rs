@@ -113,6 +113,65 @@ fn holders(right: Permission, file: &FileDef, directory: &Directory) -> &'static
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+    use blixard_api::behaviour::BY_NAME;
+    use blixard_fs_tree::{Behaviour, FileKind, Resumption, Writes};
+
+    /// Every row, with its path.
+    fn rows() -> Vec<(String, &'static FileDef)> {
+        let mut rows = Vec::new();
+        for directory in root::LAYOUT.directories() {
+            rows.extend(directory.files.iter().map(|file| (format!("{}/{}", directory.path, file.name), file)));
+        }
+        rows
+    }
+
+    fn may_be_stream(file: &FileDef) -> bool {
+        file.kind() == FileKind::Stream || matches!(file.content, FileContent::NodeLocal(_))
+    }
+
+    #[test]
+    fn a_client_that_knows_only_the_name_treats_each_file_as_its_row_says() {
+        for (path, file) in rows() {
+            let (row, mut assumed) = (file.behaviour, Behaviour::of_name(file.name));
+            // The stat tells the client whether a file is a stream, is measurable and is writable.
+            if !may_be_stream(file) {
+                (assumed.blocking, assumed.resumption) = (None, Resumption::Never);
+            }
+            if row.sizing.is_none() {
+                assumed.sizing = None;
+            }
+            if file.write_right(true).is_none() && row.writes == Writes::Requests {
+                assumed.writes = Writes::Requests;
+            }
+            assert_eq!(assumed, row, "{path} disagrees with BY_NAME in src/api/behaviour.rs");
+        }
+    }
+
+    #[test]
+    fn every_listed_name_has_a_row_with_that_behaviour() {
+        let rows = rows();
+        for (behaviour, names) in BY_NAME {
+            for name in *names {
+                assert!(rows.iter().any(|(_, file)| file.name == *name && file.behaviour == *behaviour), "{name}");
+            }
+        }
+    }
+
+    /// tar and rsync would copy it empty.
+    #[test]
+    fn no_stream_with_contents_lacks_a_size() {
+        for (path, file) in rows() {
+            let is_listing = matches!(file.content, FileContent::Listing(_));
+            let Behaviour { blocking, resumption, sizing, .. } = file.behaviour;
+            let waits = blocking.is_some() || resumption == Resumption::BeforeFirstByte;
+            let has_contents = file.write_right(true).is_none() && !waits;
+            if is_listing || may_be_stream(file) && has_contents {
+                assert!(sizing.is_some(), "{path} needs a behaviour with a sizing");
+            }
+        }
+    }
+
     #[test]
     fn every_new_and_ctl_file_is_explained() {
         for file in super::files().iter().filter(|file| matches!(file.name, "new" | "ctl")) {

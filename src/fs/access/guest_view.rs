@@ -4,55 +4,15 @@
 //! file that was open in its source, or a working directory there, becomes the fork's own.
 
 use super::confinement::directory_of;
+use super::privacy::Guests;
 use crate::Server;
-use crate::core::qid::{LINK, QidParts, ROOT, kind};
+use crate::core::qid::{LINK, QidParts};
 use blixard_engine_state::Guest;
 use blixard_fs_tree::{
-    Caller, Completion, CreateKind, Credential, DirEntry, FileKind, OpenMode, OpenedFile, QidPath, Sizing, Stat, Tree,
-    gone,
+    Behaviour, Caller, Completion, CreateKind, Credential, DirEntry, FileKind, OpenMode, OpenedFile, QidPath, Sizing,
+    Stat, Tree, gone,
 };
 use blixard_text::Refusal;
-
-// A file that is added to the tree stays hidden from guests until it is listed here.
-const ROOT_FILES: &[&str] = &["version", "events", "err", "sync", "me", "select", "errors"];
-const VMS_FILES: &[&str] = &["new", "list", "json", "events"];
-const JOBS_FILES: &[&str] = &["new", "events"];
-const OWN_FILES: &[&str] = &[
-    "ctl",
-    "call",
-    "status",
-    "state",
-    "spec",
-    "json",
-    "events",
-    "wait",
-    "ready",
-    "ip",
-    "health",
-    "stats",
-    "denied",
-    "awake",
-    "usage",
-    "devices",
-    "snapshots",
-    "list",
-];
-/// In addition to those. In its own directory, they would make every user of the guest its root.
-const DESCENDANT_FILES: &[&str] = &[
-    "exec",
-    "new",
-    "dial",
-    "console",
-    "log",
-    "timed-log",
-    "last-output",
-    "userdata",
-    "in",
-    "out",
-    "err",
-    "result",
-    "get",
-];
 
 const SELF: &str = "self";
 /// Marks the kind in the qid paths below `self`, whose object is 0.
@@ -87,14 +47,13 @@ impl GuestView {
         let parts = QidParts::unpack(entry);
         let is_member = parts.member != 0 && QidParts::unpack(dir).member == 0;
         let is_own = (parts.kind, parts.object) == (self.home.kind, self.home.object);
-        let is_listed = match parts {
-            _ if name == ".." || is_member => true,
-            QidParts { file: 0 | LINK, .. } => true,
-            QidParts { kind: ROOT, .. } => ROOT_FILES.contains(&name),
-            QidParts { kind: kind::VMS, object: 0, .. } => VMS_FILES.contains(&name),
-            QidParts { object: 0, .. } => JOBS_FILES.contains(&name),
-            _ => OWN_FILES.contains(&name) || !is_own && DESCENDANT_FILES.contains(&name),
-        };
+        let is_directory_or_link = name == ".." || is_member || matches!(parts.file, 0 | LINK);
+        let is_listed = is_directory_or_link
+            || match self.server.layout().guests_of(parts) {
+                Guests::None => false,
+                Guests::Ancestors => !is_own,
+                Guests::All => true,
+            };
         is_listed.then_some(if is_alias(dir) { alias(entry) } else { entry })
     }
 }
@@ -137,6 +96,10 @@ impl Tree for GuestView {
 
     fn exact_stat(&self, caller: &Caller, path: QidPath) -> Completion<Stat> {
         self.server.exact_stat(caller, self.real(path)).map(move |stat| adapted(stat, path))
+    }
+
+    fn behaviour(&self, caller: &Caller, path: QidPath) -> Behaviour {
+        self.server.behaviour(caller, self.real(path))
     }
 
     fn sizing(&self, caller: &Caller, path: QidPath) -> Option<Sizing> {

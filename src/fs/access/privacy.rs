@@ -31,6 +31,18 @@ pub(crate) struct Readers {
     pub(crate) least: Clearance,
     /// The clearance from which nothing is redacted.
     pub(crate) whole: Clearance,
+    pub(crate) guests: Guests,
+}
+
+/// The guests whose tree has a file, whether or not the cluster is private.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Guests {
+    None,
+    /// Only those that the file's object descends from. In a guest's own directory, the file would make every user of
+    /// the guest its root.
+    Ancestors,
+    /// All that see the file's directory.
+    All,
 }
 
 impl Readers {
@@ -40,7 +52,15 @@ impl Readers {
     pub(crate) const ADMINS: Readers = Readers::only(Clearance::Admin);
 
     const fn only(clearance: Clearance) -> Readers {
-        Readers { least: clearance, whole: clearance }
+        Readers { least: clearance, whole: clearance, guests: Guests::None }
+    }
+
+    pub(crate) const fn and_guests(self) -> Readers {
+        Readers { guests: Guests::All, ..self }
+    }
+
+    pub(crate) const fn and_ancestors(self) -> Readers {
+        Readers { guests: Guests::Ancestors, ..self }
     }
 
     /// The same readers, of whom only `others` see everything. The core redacts `key value` texts and listings for

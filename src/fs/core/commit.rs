@@ -4,6 +4,7 @@
 //! when the value is whole, and records errors in `err`. Its [`Sink`] only stores and commits the data.
 
 use super::handles::{OpenContext, not_open_for};
+use super::truncations::SPARSE_ADVICE;
 use blixard_api::document::CONFIRM_OFFSET;
 use blixard_fs_tree::{Completion, Handle};
 use blixard_text::Refusal;
@@ -225,7 +226,10 @@ impl<S: Sink> Writer<S> {
             _ if offset == 0 || offset == self.end || data.is_empty() => self.end,
             Offsets::Sparse(_) if offset > self.end && self.end > 0 => offset,
             Offsets::Contiguous(noun) | Offsets::Sparse(noun) => {
-                let message = format!("invalid offset {offset}: write a {noun} in order, from its start");
+                let mut message = format!("invalid offset {offset}: write a {noun} in order, from its start");
+                if offset > self.end {
+                    message += &format!("; {SPARSE_ADVICE}");
+                }
                 return Err(Refusal::invalid(message).into());
             }
         };

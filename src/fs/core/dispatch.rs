@@ -1,13 +1,14 @@
 //! The [`Tree`] implementation of [`Server`]. Each operation of any size has a module of its own.
 
 use super::qid::QidParts;
-use super::recent_errors::is_editor_scratch_file;
+use super::read_only::spec_message;
+use super::recent_errors::{file_of_swap_file, is_editor_scratch_file};
 use super::resolve::Resolved;
 use super::server::Server;
 use super::{open, permissions, readdir, remove, stat, walk};
 use blixard_fs_tree::{
-    Caller, Completion, CreateKind, Credential, DirEntry, OpenMode, OpenedFile, QidInfo, QidPath, Sizing, Stat, Tree,
-    gone,
+    Behaviour, Caller, Completion, CreateKind, Credential, DirEntry, OpenMode, OpenedFile, QidInfo, QidPath, Sizing,
+    Stat, Tree, gone,
 };
 use blixard_text::Refusal;
 use std::time::Duration;
@@ -53,6 +54,10 @@ impl Tree for Server {
         stat::qid_info(self, caller, qid_path)
     }
 
+    fn behaviour(&self, _caller: &Caller, qid_path: QidPath) -> Behaviour {
+        self.layout().file(QidParts::unpack(qid_path)).map_or(Behaviour::PLAIN, |file| file.behaviour)
+    }
+
     fn sizing(&self, caller: &Caller, qid_path: QidPath) -> Option<Sizing> {
         stat::sizing(self, caller, qid_path)
     }
@@ -90,6 +95,13 @@ impl Tree for Server {
         let refusal = remove::creation_error(self, caller, dir, name, creation);
         if matches!(creation, CreateKind::Attributes | CreateKind::Directory) || !is_editor_scratch_file(name) {
             return self.record_error_at(caller, dir, refusal);
+        }
+        // vim refuses `:w` by the mode bits alone. But it creates a read-only file's swap file at the first change.
+        if let Some(edited) = file_of_swap_file(name)
+            && let Ok(file) = walk::walk(self, caller, dir, edited)
+            && let Some(message) = spec_message(self, caller, file)
+        {
+            self.record_error_at(caller, file, Refusal::denied(message));
         }
         refusal
     }

@@ -48,9 +48,10 @@ pub(super) fn truncate(server: &Server, caller: &Caller, qid_path: QidPath, size
     let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
     match file.content {
         FileContent::Blob(BlobFile { truncate: Some(truncate), .. }) => truncate(&request, size),
-        _ => server.extensions().iter().for_each(|extension| {
-            extension.truncated(QidParts::unpack(qid_path).kind, request.object, file.name, size)
-        }),
+        _ => {
+            let recorded = server.truncations().record(caller, qid_path, size);
+            recorded.map_err(|refusal| server.record_error_at(caller, qid_path, refusal))?;
+        }
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! is recorded in the caller's `/err`.
 
 use super::qid::QidParts;
+use super::read_only::spec_message;
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{BlobFile, FileContent, FileDef};
@@ -265,7 +266,8 @@ pub(super) fn check_write(
         | FileContent::Export(_)
         | FileContent::Blob(BlobFile { truncate: None, .. })
         | FileContent::Stream(_, None) => {
-            format!("no permission: '{}' is read-only", file.name)
+            let plain = || format!("no permission: '{}' is read-only", file.name);
+            spec_message(server, caller, qid_path).unwrap_or_else(plain)
         }
         _ => format!("no permission to write '{}': user '{}' lacks the right (see /me)", file.name, caller.user),
     };

@@ -117,6 +117,11 @@ pub(super) fn is_editor_scratch_file(name: &str) -> bool {
     is_swap || is_backup || is_emacs_lock_or_autosave || is_vim_probe
 }
 
+/// The file for which vim would create a swap file of this name.
+pub(super) fn file_of_swap_file(name: &str) -> Option<&str> {
+    name.strip_prefix('.')?.strip_suffix(".swp")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use super::commit::{self, EmptyWrite, End, Progress, Sink, WriteError};
 use super::handles::OpenContext;
 use super::table::ReplaceableFile;
 use super::text_files::TextHandle;
+use super::truncations::{Holes, TruncationWatch};
 use blixard_fs_tree::{Handle, OpenMode, ends_mid_line, may_continue};
 use blixard_text::{Code, Refusal, attrs};
 use bytes::Bytes;
@@ -54,6 +55,13 @@ struct TextSink {
     position: WritePosition,
     /// The text in progress, if the last write may have been one chunk of it.
     draft: Option<Draft>,
+    /// Present in a file that is open for writing, until its first write.
+    unwritten: Option<Unwritten>,
+}
+
+struct Unwritten {
+    has_truncate_flag: bool,
+    truncations: TruncationWatch,
 }
 
 /// A text that arrives in one or more writes.
@@ -70,7 +78,12 @@ struct Draft {
 }
 
 pub(super) fn open(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> Arc<dyn Handle> {
-    let sink = TextSink { open: text.open.clone(), definition, position: WritePosition::new(mode), draft: None };
+    let open = text.open.clone();
+    let unwritten = mode.write.then(|| Unwritten {
+        has_truncate_flag: mode.truncate,
+        truncations: open.server.truncations().watch(&open.caller, open.file, Holes::Allowed),
+    });
+    let sink = TextSink { open, definition, position: WritePosition::new(mode), draft: None, unwritten };
     commit::open(text.open.clone(), sink, move |offset, count| text.read(offset, count))
 }
 
@@ -78,6 +91,7 @@ impl Sink for TextSink {
     const EMPTY_WRITE: EmptyWrite = EmptyWrite::Passed;
 
     async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        self.unwritten = None;
         let original = self.stored();
         let append = self.position.appends(offset, original.len()).map_err(WriteError::Resumable)?;
         let is_first = self.draft.is_none();
@@ -105,7 +119,7 @@ impl Sink for TextSink {
     }
 
     fn close(&mut self, end: End) -> Result<(), Refusal> {
-        let Some(draft) = self.draft.take() else { return Ok(()) };
+        let Some(draft) = self.draft.take() else { return self.check_not_emptied() };
         if end == End::Aborted && draft.committed == Some(self.stored()) {
             self.open.server.submit_on_close(self.open.principal(), (self.definition.command)(draft.original, false));
         }
@@ -118,6 +132,19 @@ impl Sink for TextSink {
 impl TextSink {
     fn stored(&self) -> String {
         (self.definition.text)(&self.open.server.state())
+    }
+
+    /// A truncation without a write changes nothing, because `generator > FILE` looks the same if the generator fails.
+    fn check_not_emptied(&self) -> Result<(), Refusal> {
+        let Some(unwritten) = &self.unwritten else { return Ok(()) };
+        let is_truncated = unwritten.has_truncate_flag || unwritten.truncations.is_emptied();
+        if !is_truncated || self.stored().trim().is_empty() {
+            return Ok(());
+        }
+        let path = self.definition.path;
+        Err(Refusal::invalid(format!(
+            "invalid text: nothing was written, so {path} keeps its contents; to remove them, use 'echo > {path}'"
+        )))
     }
 
     async fn add(&self, draft: &mut Draft, data: &[u8]) -> Result<(), Refusal> {

@@ -1,10 +1,12 @@
 //! [`Server`]: the state that all operations on the tree share.
 
+use super::content_times::ContentTimes;
 use super::on_close::OnCloseQueue;
 use super::recent_errors::RecentErrors;
 use super::refused_unlinks::RefusedUnlinks;
 use super::table::Layout;
 use super::text_cache::TextCache;
+use super::truncations::Truncations;
 use crate::access::confinement::with_vm_names;
 use crate::access::open_quota::OpenQuota;
 use crate::forward::peer_pool::PeerPool;
@@ -42,6 +44,8 @@ struct ServerShared {
     open_quota: OpenQuota,
     peer_pool: PeerPool,
     text_cache: TextCache,
+    content_times: ContentTimes,
+    truncations: Truncations,
     sessions: Arc<Sessions>,
     on_close: OnCloseQueue,
     refused_unlinks: RefusedUnlinks,
@@ -67,9 +71,6 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// Drops the data of a deleted user, so that a new user with the same name does not see it.
     fn forget_user(&self, _user: &str) {}
-
-    /// A file of this object, other than a blob, was given a size with ftruncate(2).
-    fn truncated(&self, _kind: u8, _object: u64, _file: &str, _bytes: u64) {}
 }
 
 impl Server {
@@ -93,6 +94,8 @@ impl Server {
             open_quota: OpenQuota::default(),
             peer_pool: PeerPool::default(),
             text_cache: TextCache::default(),
+            content_times: ContentTimes::default(),
+            truncations: Truncations::default(),
             sessions: Arc::default(),
             on_close: OnCloseQueue::default(),
             refused_unlinks: RefusedUnlinks::default(),
@@ -230,6 +233,14 @@ impl Server {
 
     pub(super) fn text_cache(&self) -> &TextCache {
         &self.0.text_cache
+    }
+
+    pub(super) fn content_times(&self) -> &ContentTimes {
+        &self.0.content_times
+    }
+
+    pub(crate) fn truncations(&self) -> &Truncations {
+        &self.0.truncations
     }
 
     /// The current time, for resolving relative times. The state's own time does not advance while nothing is written.

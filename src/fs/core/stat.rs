@@ -1,5 +1,6 @@
-//! File attributes: type, mode, owner, size and version.
+//! File attributes: type, mode, owner, size, time and version.
 
+use super::content_times::Observation;
 use super::evicted::Missing;
 use super::qid::{QidParts, kind};
 use super::resolve::Resolved;
@@ -10,8 +11,8 @@ use super::{permissions, text_files};
 use crate::access::confinement::{self, is_visible};
 use crate::access::privacy::Reader;
 use crate::forward;
-use blixard_engine_state::{LastChange, NodeId, State, VmId};
-use blixard_fs_tree::{Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
+use blixard_engine_state::{JobId, LastChange, NodeId, State, VmId, VolumeId};
+use blixard_fs_tree::{Behaviour, Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::hash::{DefaultHasher, Hasher};
@@ -70,9 +71,7 @@ pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Opt
         FileContent::Listing(listing) => listing.is_long(&state),
         _ => file.kind() == FileKind::Stream,
     };
-    match Sizing::of_stream(file.name).filter(|_| lacks_size)? {
-        // The `out` and `err` of an exec session are pipes.
-        Sizing::Growing if parts.kind == kind::VMS && parts.member != 0 => None,
+    match file.behaviour.sizing.filter(|_| lacks_size)? {
         Sizing::Short | Sizing::Sample if !is_available(&state, file, parts) => None,
         sizing => Some(sizing),
     }
@@ -81,7 +80,7 @@ pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Opt
 /// False if a read would fail, so that `ls -l` neither waits for that nor fills `/err`.
 fn is_available(state: &State, file: &FileDef, parts: QidParts) -> bool {
     let node = match (parts.kind, state.vms.get(VmId(parts.object))) {
-        (kind::VMS, Some(vm)) if file.name == "screen" && !vm.power.is_active() => return false,
+        (kind::VMS, Some(vm)) if file.behaviour == Behaviour::SCREEN && !vm.power.is_active() => return false,
         (kind::VMS, Some(vm)) => vm.power.node,
         (kind::NODES, _) => Some(NodeId(parts.object)),
         _ => None,
@@ -181,6 +180,7 @@ fn file_stat(
     versioned: Stat,
 ) -> Result<QuickStat, Refusal> {
     let finite = |text: &Bytes| (FileKind::File, text.len() as u64);
+    let mut mtime_ms = versioned.mtime_ms;
     let ((kind, size), version) = match &file.content {
         FileContent::New(_)
         | FileContent::Call(_)
@@ -218,10 +218,45 @@ fn file_stat(
             let text = text_files::render(file, request)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&text);
+            let seen = Observation { hash: hasher.finish(), object_ms: versioned.mtime_ms, now_ms: now_ms(request) };
+            mtime_ms = request.server.content_times().modified_ms(qid_path, &request.caller.user, seen);
             (finite(&text), qid_version(hasher.finish()))
         }
     };
-    Ok((Stat { kind, size, version, nlink: 1, ..versioned }, None))
+    if kind == FileKind::Stream && may_be_changing(request.state, file, QidParts::unpack(qid_path)) {
+        mtime_ms = now_ms(request);
+    }
+    Ok((Stat { kind, size, version, mtime_ms, nlink: 1, ..versioned }, None))
+}
+
+/// Whether a stream's contents may be newer than its object. A stat cannot read them, so it then gives the present
+/// time: a needless copy is better than a stale one.
+fn may_be_changing(state: &State, file: &FileDef, parts: QidParts) -> bool {
+    let is_node_local = matches!(file.content, FileContent::NodeLocal(_));
+    match file.behaviour.sizing {
+        None => false,
+        // A job's archive exists only once the job has ended.
+        Some(Sizing::Long) if file.behaviour.blocking.is_some() => false,
+        Some(Sizing::Growing | Sizing::Generated) => is_active(state, parts),
+        Some(Sizing::Short) if is_node_local => is_active(state, parts),
+        Some(Sizing::Short | Sizing::Sample | Sizing::Long) => true,
+    }
+}
+
+/// Whether a guest or a job may be writing to the object's files. The root's files change only with the state.
+fn is_active(state: &State, parts: QidParts) -> bool {
+    match parts.kind {
+        kind::VMS => state.vms.get(VmId(parts.object)).is_some_and(|vm| vm.power.is_active()),
+        kind::JOBS => state.jobs.state_of(JobId(parts.object)).is_some_and(|job| !job.is_final()),
+        // A volume does not change when its VM starts or stops.
+        kind::VOLUMES => state.volumes.get(VolumeId(parts.object)).is_some_and(|volume| volume.vm.is_some()),
+        _ => false,
+    }
+}
+
+/// A stat must not fail with the host's clock.
+fn now_ms(request: &RequestContext<'_>) -> u64 {
+    request.server.now().unwrap_or(request.state.now()).millis()
 }
 
 fn last_change(state: &State, kind: &KindTable, ids: &[u64]) -> LastChange {

@@ -2,13 +2,13 @@
 
 use super::facts::{KindFacts, attributes_in};
 use super::listing::Listing;
-use super::qid::QidParts;
+use super::qid::{QidParts, ROOT};
 use super::server::Server;
 use super::verbs::Verb;
-use crate::access::privacy::{Reader, Readers};
+use crate::access::privacy::{Guests, Reader, Readers};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{Command, ObjectKind, Permission, State};
-use blixard_fs_tree::{Caller, Handle, OpenMode, QidPath};
+use blixard_fs_tree::{Behaviour, Caller, Handle, OpenMode, QidPath};
 use blixard_text::Refusal;
 use blixard_text::attrs::{Attr, AttrLine};
 use blixard_util::clock::HybridTime;
@@ -36,6 +36,26 @@ impl Layout {
     pub(crate) fn path_of(&self, kind: &KindTable) -> String {
         let parent = kind.parent.and_then(|parent| self.kind(parent));
         parent.map_or_else(|| kind.name.to_owned(), |parent| format!("{}/{}", parent.name, kind.name))
+    }
+
+    /// The row of a file, whether or not its object exists. `None` for a directory or a link.
+    pub(crate) fn file(&self, parts: QidParts) -> Option<&'static FileDef> {
+        let files = match self.kind(parts.kind) {
+            _ if parts.kind == ROOT => self.files,
+            None => return None,
+            Some(kind) if parts.object == 0 => kind.files,
+            Some(kind) => kind.subdirectory_at(parts).map_or(kind.object_files, |directory| directory.files_at(parts)),
+        };
+        files.iter().find(|file| file.number == parts.file)
+    }
+
+    /// The guests that have a file, or a subdirectory of an object.
+    pub(crate) fn guests_of(&self, parts: QidParts) -> Guests {
+        if let Some(file) = self.file(parts) {
+            return file.readers.guests;
+        }
+        let directory = self.kind(parts.kind).and_then(|kind| kind.subdirectory_at(parts));
+        directory.map_or(Guests::None, |directory| directory.guests)
     }
 
     /// Every directory, in listing order.
@@ -73,7 +93,9 @@ pub(crate) struct FileDef {
     pub(crate) number: u8,
     pub(crate) name: &'static str,
     pub(crate) content: FileContent,
-    /// Who may read it while the cluster is private.
+    /// What frontends and clients must know to read and write it.
+    pub(crate) behaviour: Behaviour,
+    /// Who may read it while the cluster is private, and which guests have it.
     pub(crate) readers: Readers,
     /// A one-line description for the README and the reference.
     pub(crate) help: &'static str,
@@ -99,6 +121,10 @@ impl FileDef {
             | FileContent::LiveCtl(..)
             | FileContent::Replaceable(_) => blixard_fs_tree::FileKind::File,
         }
+    }
+
+    pub(crate) const fn and_guests(self) -> FileDef {
+        FileDef { readers: self.readers.and_guests(), ..self }
     }
 
     /// The right needed to read the file even if the cluster is not private; `None` if it is enough to see it. Nodes
@@ -152,7 +178,8 @@ impl CallFile {
 
     pub(crate) const fn numbered(&'static self, number: u8) -> FileDef {
         let help = "write a verb of ctl, then read its warnings and its outcome";
-        FileDef { number, name: "call", content: FileContent::Call(self), readers: Readers::ANYONE, help }
+        let readers = Readers::ANYONE;
+        FileDef { number, name: "call", content: FileContent::Call(self), behaviour: Behaviour::CALL, readers, help }
     }
 }
 
@@ -198,6 +225,8 @@ pub(crate) type OpenFn = fn(&RequestContext<'_>, OpenMode) -> Result<Arc<dyn Han
 pub(crate) struct ReplaceableFile {
     /// The right needed to write it.
     pub(crate) right: Permission,
+    /// Its path from the root, for messages.
+    pub(crate) path: &'static str,
     pub(crate) text: fn(&State) -> String,
     /// Rewrites the text of a write to the form that the command stores, or refuses it.
     pub(crate) normalize: fn(&str) -> Result<String, Refusal>,
@@ -340,6 +369,7 @@ pub(crate) struct Subdirectory {
     /// Its file number, which its members' directories have too.
     pub(crate) number: u8,
     pub(crate) name: &'static str,
+    pub(crate) guests: Guests,
     pub(crate) files: &'static [FileDef],
     /// The placeholder for a member's name in the README.
     pub(crate) member_label: &'static str,

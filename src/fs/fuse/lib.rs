@@ -26,6 +26,7 @@ mod short_stream;
 mod signals;
 mod sizes;
 mod spawn;
+mod tar_times;
 mod truncation;
 mod writers;
 

@@ -2,7 +2,7 @@
 
 use super::mountable::{Attributes, BLOCK_BYTES, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use blixard_fs_tree::{
-    Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Sizing, Stat, Tree,
+    Behaviour, Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Sizing, Stat, Tree,
 };
 use blixard_text::Refusal;
 use rustix::fs::FileType;
@@ -104,6 +104,10 @@ impl Mountable for LocalTree {
         self.0.name(&self.caller(uid), QidPath(inode)).ok()
     }
 
+    fn behaviour(&self, uid: u32, inode: u64) -> Behaviour {
+        self.0.behaviour(&self.caller(uid), QidPath(inode))
+    }
+
     fn sizing(&self, uid: u32, inode: u64) -> Option<Sizing> {
         self.0.sizing(&self.caller(uid), QidPath(inode))
     }
@@ -115,6 +119,13 @@ impl Mountable for LocalTree {
     /// Truncation and time changes are accepted on writable files and ignored, so that `>`, touch and tee work.
     fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes> {
         let caller = self.caller(uid);
+        // touch(1) must not count as a truncation. For a read-only file, the tree has the refusal.
+        if size.is_none()
+            && let Ok(file) = self.stat(&caller, inode)
+            && file.mode & 0o222 != 0
+        {
+            return Completion::Now(Ok(file));
+        }
         let truncated = self.0.truncate(&caller, QidPath(inode), size.unwrap_or(0));
         Completion::Now(truncated.and_then(|()| self.stat(&caller, inode)))
     }

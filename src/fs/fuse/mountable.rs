@@ -1,7 +1,7 @@
 //! The inode-based interface between the FUSE frontend and a tree. Each operation completes immediately or returns a
 //! future.
 
-use blixard_fs_tree::{Completion, CreateKind, OpenMode, OpenedFile, Sizing};
+use blixard_fs_tree::{Behaviour, Completion, CreateKind, OpenMode, OpenedFile, Sizing};
 use blixard_text::Refusal;
 use fuser::{FileAttr, FileType, INodeNo, ReplyDirectory};
 use std::convert::Infallible;
@@ -159,6 +159,11 @@ pub trait Mountable: Send + Sync + 'static {
 
     /// A file's name in its directory, unless the file is gone.
     fn name(&self, uid: u32, inode: u64) -> Option<String>;
+
+    /// How the file must be read and written.
+    fn behaviour(&self, _uid: u32, _inode: u64) -> Behaviour {
+        Behaviour::PLAIN
+    }
 
     /// `Some` for a stream whose size can be requested from an open file.
     fn sizing(&self, uid: u32, inode: u64) -> Option<Sizing>;

@@ -10,10 +10,8 @@ use super::program::Program;
 use super::seekable::SeekableStream;
 use super::short_stream::{Reader, Samples};
 use super::sizes::{FullReads, MeasuredStream};
-use blixard_api::document::takes_document;
 use blixard_fs_tree::{
-    BlockingKind, COMPLETE_OFFSET, COMPLETE_REPLY, Completion, OpenMode, OpenedFile, Sizing, is_replaced_at_close,
-    joins_chunks,
+    BlockingKind, COMPLETE_OFFSET, COMPLETE_REPLY, Completion, OpenMode, OpenedFile, Sizing, Writes,
 };
 use fuser::{FopenFlags, OpenFlags};
 use rustix::fs::OFlags;
@@ -28,10 +26,8 @@ pub(super) struct OpenPlan {
     blocking: Option<BlockingKind>,
     sizing: Option<Sizing>,
     program: Program,
-    writes_chunks: bool,
-    writes_document: bool,
-    /// The tree must be told if the writer is killed.
-    pub(super) watches_writer: bool,
+    /// `None` if the file is not opened for writing.
+    writes: Option<Writes>,
 }
 
 /// A file that has been opened for the kernel.
@@ -44,9 +40,9 @@ pub(super) struct KernelFile {
 impl OpenPlan {
     pub(super) fn new(mounted: &dyn Mountable, uid: u32, pid: u32, inode: u64, flags: OpenFlags) -> OpenPlan {
         let mut mode = open_mode(flags);
-        let name = mounted.name(uid, inode).unwrap_or_default();
-        let blocking = BlockingKind::of_stream(&name).filter(|_| mode.read);
-        let may_have_size = !mode.write && Sizing::of_stream(&name).is_some();
+        let behaviour = mounted.behaviour(uid, inode);
+        let blocking = behaviour.blocking.filter(|_| mode.read);
+        let may_have_size = !mode.write && behaviour.sizing.is_some();
         let sizing = if may_have_size { mounted.sizing(uid, inode) } else { None };
         let is_special = !mode.write && (blocking.is_some() || sizing.is_some());
         let program = match if is_special { Program::of(pid) } else { Program::Other } {
@@ -57,18 +53,13 @@ impl OpenPlan {
         let is_walker = !mode.write && open_flags(flags).contains(OFlags::NOFOLLOW);
         let must_not_block = matches!(program, Program::Viewer | Program::Follower | Program::RecursiveCopy);
         mode.nonblock |= blocking.is_some() && (is_walker || must_not_block);
-        let (writes_chunks, writes_document) = (mode.write && joins_chunks(&name), mode.write && takes_document(&name));
-        let watches_writer = writes_chunks || mode.write && (is_replaced_at_close(&name) || name == "in");
-        OpenPlan {
-            watches_writer,
-            mode,
-            reader: Reader { uid, pid, inode },
-            blocking,
-            sizing,
-            program,
-            writes_chunks,
-            writes_document,
-        }
+        let writes = mode.write.then_some(behaviour.writes);
+        OpenPlan { mode, reader: Reader { uid, pid, inode }, blocking, sizing, program, writes }
+    }
+
+    /// Whether the tree must be told if the writer is killed.
+    pub(super) fn watches_writer(&self) -> bool {
+        self.writes.is_some_and(Writes::acts_at_close)
     }
 
     /// Opens the file in the tree. The output of a job that has ended does not block, so it becomes an ordinary file.
@@ -106,17 +97,19 @@ impl OpenPlan {
 
     pub(super) fn finish(self, opened: OpenedFile, samples: &Samples, runtime: Runtime) -> KernelFile {
         let OpenedFile { handle, stream, .. } = opened;
-        if self.writes_chunks {
+        if self.writes == Some(Writes::ChunkedText) {
             let file = OpenFile::ChunkedText(Arc::new(ChunkedText::new(handle)));
             return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
         }
-        if self.writes_document {
+        if self.writes.is_some_and(Writes::takes_document) {
             let file = OpenFile::Document(Arc::new(Document::new(handle)));
             return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
         }
         let mut flags = FopenFlags::FOPEN_DIRECT_IO;
-        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.watches_writer);
-        if !stream {
+        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.watches_writer());
+        // An upload checks its offsets, and cp(1) seeks over holes. With FOPEN_STREAM, each write(2) would start at
+        // offset 0, and the pieces into which the kernel splits it would count from there.
+        if !stream || self.writes == Some(Writes::Upload) {
             return KernelFile { file: OpenFile::Finite(handle), flags, measured: None };
         }
         let sizing = self.sizing.filter(|sizing| *sizing != Sizing::Long);

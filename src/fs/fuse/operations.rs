@@ -13,6 +13,7 @@ use super::reply::{Reply, RequestKind, Responder, uid};
 use super::short_stream::{Reader, Samples};
 use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
+use super::tar_times::TarTimes;
 use super::truncation::UnwrittenFiles;
 use super::writers::Writers;
 use blixard_fs_tree::{ABORT_OFFSET, Completion, CreateKind};
@@ -53,6 +54,7 @@ pub(super) struct FuseFrontend {
     unwritten: Arc<UnwrittenFiles>,
     measured: Arc<MeasuredStreams>,
     samples: Arc<Samples>,
+    tar_times: Arc<TarTimes>,
     cache: Arc<PageCache>,
     write_bytes_max: u32,
 }
@@ -74,6 +76,7 @@ impl FuseFrontend {
             unwritten: Arc::default(),
             measured: Arc::default(),
             samples: Arc::default(),
+            tar_times: Arc::default(),
             cache,
             write_bytes_max,
         }
@@ -219,8 +222,10 @@ impl Filesystem for FuseFrontend {
                 None => self.measured.of_caller(inode, uid, request.pid()),
             };
             let found = self.mounted.attributes(uid, inode);
-            let cache = self.cache.clone();
-            let send = move |reply: ReplyAttr, attributes: Attributes| {
+            let (cache, tar_times) = (self.cache.clone(), self.tar_times.clone());
+            let reader = Reader { uid, pid: request.pid(), inode };
+            let send = move |reply: ReplyAttr, mut attributes: Attributes| {
+                attributes.modified = tar_times.reported(reader, attributes.modified);
                 cache.before_getattr_reply(inode, attributes.size, fh.map(|fh| fh.0));
                 send_attributes(reply, attributes);
             };
@@ -230,7 +235,6 @@ impl Filesystem for FuseFrontend {
                     Completion::Later(Box::pin(async move { Ok(open.measure(found.resolve().await?).await) }));
                 return self.responder.respond(request, RequestKind::Read, measured, reply, send);
             }
-            let reader = Reader { uid, pid: request.pid(), inode };
             let found =
                 if fh.is_none() { sizes::with_estimate(&self.mounted, &self.samples, reader, found) } else { found };
             self.responder.respond(request, RequestKind::Query, found, reply, send);
@@ -302,7 +306,7 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let uid = uid(request);
             let plan = OpenPlan::new(&*self.mounted, uid, request.pid(), inode.0, flags);
-            let writers = plan.watches_writer.then(|| self.writers.clone());
+            let writers = plan.watches_writer().then(|| self.writers.clone());
             let pid = request.pid();
             let opened = plan.open(&*self.mounted);
             let (samples, cache, unwritten) = (self.samples.clone(), self.cache.clone(), self.unwritten.clone());

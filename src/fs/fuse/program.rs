@@ -43,6 +43,11 @@ impl Program {
     }
 }
 
+/// True if the process is tar, which fails if the time of a file changes while it archives the file.
+pub(super) fn is_tar(pid: u32) -> bool {
+    std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_ascii_end() == b"tar")
+}
+
 /// True if both threads belong to one process. FUSE identifies a caller by its thread.
 pub(super) fn is_same_process(thread: u32, other: u32) -> bool {
     std::path::Path::new(&format!("/proc/{thread}/task/{other}")).exists()

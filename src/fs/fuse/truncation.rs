@@ -7,13 +7,10 @@ use super::document::Document;
 use super::files::{FileTable, OpenFile};
 use super::mountable::Mountable;
 use super::short_stream::Reader as Opener;
-use blixard_fs_tree::{Completion, OpenMode};
+use blixard_fs_tree::{Completion, OpenMode, Writes};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// The only file for which O_TRUNC has an effect: a close without a write empties it.
-const EMPTIED_FILE: &str = "userdata";
 
 /// The files that are open for writing and have not been written, by inode and file handle.
 #[derive(Default)]
@@ -28,7 +25,8 @@ impl UnwrittenFiles {
         self.0.lock().remove(&(inode, fh));
     }
 
-    /// Applies O_TRUNC to the file that the caller has just opened. `None` if there is no such file.
+    /// Applies O_TRUNC to the file that the caller has just opened. `None` if there is no such file, or if the
+    /// tree must get the truncation as a request of its own.
     pub(super) fn truncate(
         &self,
         caller: Opener,
@@ -41,8 +39,11 @@ impl UnwrittenFiles {
         let (&(_, fh), &(_, mode)) = newest_first.find(|(_, (opener, _))| *opener == caller)?;
         table.remove(&(inode, fh));
         drop(table);
-        if mounted.name(uid, inode).as_deref() != Some(EMPTIED_FILE) {
-            return Some(Completion::Now(Ok(())));
+        match mounted.behaviour(uid, inode).writes {
+            Writes::OpenEndedDocument => {}
+            // The tree reports a truncation that no write follows.
+            Writes::ChunkedText => return None,
+            _ => return Some(Completion::Now(Ok(()))),
         }
         let files = files.clone();
         let reopened = mounted.open(uid, inode, OpenMode { truncate: true, ..mode });

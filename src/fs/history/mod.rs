@@ -13,6 +13,7 @@ use super::core::qid::kind;
 use super::core::table::{FileContent, FileDef, KindTable};
 use blixard_engine::storage::archive;
 use blixard_engine_state::{ObjectKind, Permission};
+use blixard_fs_tree::Behaviour;
 use render::Format;
 
 static FILES: &[FileDef] = &[
@@ -20,6 +21,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "schema",
         content: FileContent::Text(|_| Ok(archive::SCHEMA.to_owned())),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "the tables and columns that a query can read",
     },
@@ -30,6 +32,7 @@ static FILES: &[FileDef] = &[
             |request, mode| query::open(request, mode, Format::Columns),
             Some(Permission::Read),
         ),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "write a SELECT statement, then read its rows from the same open",
     },
@@ -37,6 +40,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: Format::Csv.file_name(),
         content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Permission::Read)),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "like query, with the rows as CSV",
     },
@@ -44,6 +48,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: Format::Json.file_name(),
         content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Json), Some(Permission::Read)),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "like query, with the rows as a JSON array",
     },

@@ -10,12 +10,14 @@ use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, O
 use super::core::verbs::{Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Permission};
+use blixard_fs_tree::Behaviour;
 
 static FILES: &[FileDef] = &[
     FileDef {
         number: 1,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per hook",
     },
@@ -23,6 +25,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write url=URL and other attributes to create a hook; read its id back",
     },
@@ -30,6 +33,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(render::all_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all hooks as a JSON array",
     },
@@ -37,6 +41,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_hooks, Some(Permission::Read)),
+        behaviour: Behaviour::EVENTS,
         readers: Readers::ANYONE,
         help: "live events of all hooks; write from=SEQ to resume",
     },
@@ -49,6 +54,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -56,6 +62,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its state, backlog and last error, as `key value` lines",
     },
@@ -63,6 +70,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "spec",
         content: FileContent::Live(render::spec),
+        behaviour: Behaviour::SPEC,
         readers: Readers::USERS,
         help: "its attributes, as a line for hooks/new; the URL is private",
     },
@@ -70,6 +78,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status and attributes as JSON",
     },
@@ -77,6 +86,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 5,
         name: "events",
         content: FileContent::Stream(events::open_hook, Some(Permission::Read)),
+        behaviour: Behaviour::EVENTS,
         readers: Readers::ANYONE,
         help: "live events of the hook itself; write from=SEQ to resume",
     },
@@ -84,6 +94,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 6,
         name: "dead",
         content: FileContent::Live(render::dead),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::OWNER,
         help: "one line per message that was given up; `retry` sends them again",
     },

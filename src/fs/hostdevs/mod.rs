@@ -11,6 +11,7 @@ use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, O
 use crate::core::verbs::{Verb, VerbAction};
 use blixard_engine_state::hostdev::{Bus, HostdevVerb};
 use blixard_engine_state::{Command, ObjectKind, Permission};
+use blixard_fs_tree::Behaviour;
 use blixard_text::Refusal;
 
 static FILES: &[FileDef] = &[
@@ -22,6 +23,7 @@ static FILES: &[FileDef] = &[
             command: attrs::new,
             usage: attrs::usage,
         }),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes to name a node's USB or PCI device",
     },
@@ -29,6 +31,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per hostdev",
     },
@@ -36,6 +39,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "the same as a JSON array",
     },
@@ -46,6 +50,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -53,6 +58,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its users, its VMs and its device on each node, as `key value` lines",
     },
@@ -60,6 +66,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

@@ -7,8 +7,10 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use blixard_api::call::{Line, Outcome, asks_for_call_reply};
-use blixard_api::document::{CONFIRM_OFFSET, takes_document};
-use blixard_fs_tree::{BlockingKind, Caller, Completion, FileKind, Handle, OpenMode, QidInfo, QidPath, Tree};
+use blixard_api::document::CONFIRM_OFFSET;
+use blixard_fs_tree::{
+    Behaviour, BlockingKind, Caller, Completion, FileKind, Format, Handle, OpenMode, QidInfo, QidPath, Tree, Writes,
+};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -21,8 +23,6 @@ use tokio::time::timeout;
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long the headers of a blocking file wait for its first data, so that an immediate error gets its own status.
 const FIRST_READ_DELAY: Duration = Duration::from_millis(200);
-/// The streams whose writes are data, so that a read does not return a reply.
-const DATA_STREAMS: [&str; 5] = ["in", "console", "disk", "data", "vnc"];
 
 const TEXT_TYPE: &str = "text/plain; charset=utf-8";
 
@@ -38,31 +38,33 @@ pub(super) struct ReadOptions {
 
 /// Responds with a file's contents or a directory's names.
 pub(super) async fn read(access: Access, path: &str, options: ReadOptions) -> Result<Response, Refusal> {
-    let (file, name) = resolve(&*access.tree, &access.caller, path)?;
+    let (file, _name) = resolve(&*access.tree, &access.caller, path)?;
     if file.kind == FileKind::Directory {
         return respond(list(access, file.qid_path), TEXT_TYPE, false).await;
     }
     let mode = OpenMode { read: true, nonblock: options.nonblock, ..OpenMode::default() };
     let handle = access.tree.open(&access.caller, file.qid_path, mode)?.handle;
+    let behaviour = access.tree.behaviour(&access.caller, file.qid_path);
     if options.is_head {
-        return Ok(streamed(stream::empty().boxed(), content_type(name)));
+        return Ok(streamed(stream::empty().boxed(), content_type(behaviour.format)));
     }
-    respond(contents(access, handle), content_type(name), is_blocking(file, name)).await
+    respond(contents(access, handle), content_type(behaviour.format), behaviour.blocking.is_some()).await
 }
 
 /// Writes `data` in one write, as the shell's `>` does, and responds with the reply of a file that has one.
 pub(super) async fn write(access: Access, path: &str, data: Vec<u8>, nonblock: bool) -> Result<Response, Refusal> {
     let name = names(path).next_back().unwrap_or_default();
+    // The name decides, because the reply for a missing object must have an outcome too.
     let is_call =
-        BlockingKind::of_stream(name) == Some(BlockingKind::Reply) || (name == "new" && asks_for_call_reply(&data));
+        Behaviour::of_name(name).blocking == Some(BlockingKind::Reply) || (name == "new" && asks_for_call_reply(&data));
     let written = open_and_write(&access, path, data, nonblock).await;
     if is_call {
         let handle = written.map_err(with_outcome_line)?.handle;
         return respond_with_outcome(contents(access, handle)).await;
     }
-    let Written { file, handle, has_reply, length } = written?;
+    let Written { behaviour, handle, has_reply, length } = written?;
     if has_reply {
-        return respond(contents(access, handle), reply_type(name), is_blocking(file, name)).await;
+        return respond(contents(access, handle), reply_type(name), behaviour.blocking.is_some()).await;
     }
     // An empty write commits a secret's value and reports the outcome, which the close could not.
     if handle.is_confidential() {
@@ -73,7 +75,7 @@ pub(super) async fn write(access: Access, path: &str, data: Vec<u8>, nonblock: b
 
 /// An open file that has accepted a request's body.
 struct Written {
-    file: QidInfo,
+    behaviour: Behaviour,
     handle: Arc<dyn Handle>,
     has_reply: bool,
     length: usize,
@@ -83,10 +85,11 @@ async fn open_and_write(access: &Access, path: &str, mut data: Vec<u8>, nonblock
     access.recheck()?;
     let (tree, caller) = (&*access.tree, &access.caller);
     let (file, name) = resolve(tree, caller, path)?;
+    let behaviour = tree.behaviour(caller, file.qid_path);
     let has_reply = file.kind == FileKind::Stream
-        && !DATA_STREAMS.contains(&name)
+        && !behaviour.writes.is_data()
         && tree.stat(caller, file.qid_path)?.mode & 0o444 != 0;
-    if data.is_empty() && file.kind == FileKind::Stream && name != "in" {
+    if data.is_empty() && file.kind == FileKind::Stream && behaviour.writes != Writes::Input {
         return Err(Refusal::invalid(format!("invalid request: the body is empty; send the text for '{name}' in it")));
     }
     let mode = OpenMode { read: has_reply, write: true, truncate: true, append: false, nonblock };
@@ -98,10 +101,10 @@ async fn open_and_write(access: &Access, path: &str, mut data: Vec<u8>, nonblock
     access.session().record_received(data.len());
     let length = opened.handle.write(0, data.into()).resolve().await?;
     // The close could not report an incomplete document. A confidential one gets its empty write below.
-    if takes_document(name) && !opened.handle.is_confidential() {
+    if behaviour.writes.takes_document() && !opened.handle.is_confidential() {
         opened.handle.write(CONFIRM_OFFSET, Bytes::new()).resolve().await?;
     }
-    Ok(Written { file, handle: opened.handle, has_reply, length })
+    Ok(Written { behaviour, handle: opened.handle, has_reply, length })
 }
 
 /// The body of a refused call is a reply like any other.
@@ -153,16 +156,12 @@ fn names(path: &str) -> impl DoubleEndedIterator<Item = &str> {
     path.split('/').filter(|name| !name.is_empty() && *name != ".")
 }
 
-fn is_blocking(file: QidInfo, name: &str) -> bool {
-    file.kind == FileKind::Stream && BlockingKind::of_stream(name).is_some()
-}
-
-fn content_type(name: &str) -> &'static str {
-    match name {
-        "json" => "application/json",
-        "screen" => "image/png",
-        "tpm" | "backup" | "data" | "disk" | "get" => "application/octet-stream",
-        _ => TEXT_TYPE,
+fn content_type(format: Format) -> &'static str {
+    match format {
+        Format::Text => TEXT_TYPE,
+        Format::Json => "application/json",
+        Format::Png => "image/png",
+        Format::Binary => "application/octet-stream",
     }
 }
 

@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use blixard_api::call::{Line, Outcome};
-use blixard_fs_tree::{BlockingKind, Handle, OpenMode};
+use blixard_fs_tree::{Behaviour, BlockingKind, Handle, OpenMode};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::{self, SplitSink, SplitStream};
@@ -107,7 +107,7 @@ impl Relay {
     /// The file is opened after the upgrade, because a page cannot see why a handshake has failed.
     async fn copy(&self, sender: &mut Sender, receiver: &mut Receiver) -> Result<(), Refusal> {
         let name = self.path.rsplit('/').next().unwrap_or_default();
-        if self.mode.read && self.mode.write && BlockingKind::of_stream(name) == Some(BlockingKind::Reply) {
+        if self.mode.read && self.mode.write && Behaviour::of_name(name).blocking == Some(BlockingKind::Reply) {
             return self.call(sender, receiver).await;
         }
         if self.mode.write && !WRITABLE_FILES.contains(&name) {

@@ -7,6 +7,7 @@ use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_services::images::{catalogue, parse_url};
 use blixard_engine_state::image::{CatalogueEntry, public_url};
 use blixard_engine_state::{Command, ObjectKind};
+use blixard_fs_tree::Behaviour;
 use blixard_text::{Refusal, columns::Table};
 
 pub(crate) static KIND: KindTable = KindTable::without_objects(kind::CATALOGUE, "catalogue", FILES, ObjectKind::Image);
@@ -16,6 +17,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Text(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per image that catalogue= can download",
     },
@@ -23,6 +25,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },

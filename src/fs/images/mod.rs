@@ -18,7 +18,7 @@ use blixard_api::view;
 use blixard_engine_state::image::{ImageSource, Import, ImportStatus};
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, DiskFormat, Image, ImageId, NodeId, ObjectKind, State};
-use blixard_fs_tree::{Handle, OpenMode};
+use blixard_fs_tree::{Behaviour, Handle, OpenMode};
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
@@ -27,6 +27,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Text(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per image",
     },
@@ -34,6 +35,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&new::CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes to import a disk image",
     },
@@ -41,6 +43,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all images as a JSON array",
     },
@@ -51,6 +54,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -58,6 +62,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its state, size and other details, as `key value` lines",
     },
@@ -65,6 +70,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "data",
         content: FileContent::Blob(&data::DATA),
+        behaviour: Behaviour::IMAGE,
         readers: Readers::OWNER,
         help: "the file of an imported image; write it to upload, read it to export",
     },
@@ -72,6 +78,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "wait",
         content: FileContent::Stream(wait, None),
+        behaviour: Behaviour::WAIT,
         readers: Readers::ANYONE,
         help: "blocks until the import has ended, then gives `ready` or `failed`",
     },
@@ -79,6 +86,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 5,
         name: "json",
         content: FileContent::Live(one_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

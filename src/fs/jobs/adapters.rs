@@ -10,7 +10,7 @@ use crate::core::views::{build, strings};
 use blixard_api::view;
 use blixard_engine_state::job::adapters::isolations_of;
 use blixard_engine_state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
-use blixard_fs_tree::gone;
+use blixard_fs_tree::{Behaviour, gone};
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339, yes_no};
 
 static FILES: &[FileDef] = &[
@@ -18,6 +18,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Live(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per adapter",
     },
@@ -25,6 +26,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all adapters as a JSON array",
     },
@@ -35,6 +37,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -42,6 +45,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its nodes, where it is disabled or broken, and its job counts",
     },
@@ -49,6 +53,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(one_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

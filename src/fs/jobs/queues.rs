@@ -10,7 +10,7 @@ use crate::core::views::{build, cell, strings};
 use blixard_api::view;
 use blixard_engine_state::queue::settings::SETTABLE;
 use blixard_engine_state::{Command, ObjectKind, Permission, QueueChanges, QueueVerb, State};
-use blixard_fs_tree::{OpenMode, gone};
+use blixard_fs_tree::{Behaviour, OpenMode, gone};
 use blixard_text::{Attr, Message, Refusal, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
@@ -18,6 +18,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Live(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per queue",
     },
@@ -25,6 +26,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write name= and the attributes of `set`; a job also creates its queue",
     },
@@ -32,6 +34,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all queues as a JSON array",
     },
@@ -44,6 +47,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -51,6 +55,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its limits and waiting jobs, as `key value` lines",
     },
@@ -58,6 +63,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "dead",
         content: FileContent::Live(dead),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per job that failed despite retries, newest first",
     },
@@ -65,6 +71,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "json",
         content: FileContent::Live(one_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

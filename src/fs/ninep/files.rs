@@ -7,7 +7,7 @@ use super::responder::{Responder, qid, qid_kind};
 use super::session::NinepSession;
 use super::short_reads::ShortReads;
 use super::walk::check_name;
-use blixard_fs_tree::{BlockingKind, Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_fs_tree::{Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use blixard_ninep::field::Field;
 use blixard_ninep::{Dialect, Qid, Reply, linux};
 use blixard_text::{Code, Refusal};
@@ -72,7 +72,7 @@ impl NinepSession {
                 if self.is_linux
                     && stream
                     && !mode.nonblock
-                    && BlockingKind::of_stream(&self.tree.name(&fid.caller, fid.qid_path)?).is_some()
+                    && self.tree.behaviour(&fid.caller, fid.qid_path).blocking.is_some()
                 {
                     handle = Arc::new(ShortReads::new(handle, data_max));
                 }

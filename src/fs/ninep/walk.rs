@@ -92,6 +92,10 @@ impl NinepSession {
     /// Walks one name.
     fn walk_one(&self, at: &mut Fid, name: &str) -> Result<Qid, RequestError> {
         at.directory()?;
+        // walk(5) has no `.`, but Treaddir lists it, and clients such as diodls walk every name that they get.
+        if name == "." && self.dialect() == Dialect::L {
+            return Ok(qid(self.tree.qid_info(&at.caller, at.qid_path)?));
+        }
         check_name(name)?;
         let mut found = self.lookup(at, name)?;
         if found.kind == FileKind::Link && self.dialect() == Dialect::Plain {

@@ -12,12 +12,14 @@ use super::vms::backup;
 use crate::core::facts::KindFacts;
 use blixard_engine_state::operation::OperationState;
 use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb, Permission};
+use blixard_fs_tree::Behaviour;
 
 static FILES: &[FileDef] = &[
     FileDef {
         number: 1,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per running or recently ended operation",
     },
@@ -25,6 +27,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "json",
         content: FileContent::Live(render::all_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "the same as a JSON array",
     },
@@ -32,6 +35,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "restore",
         content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "holds the restore of a VM's backup while it is open",
     },
@@ -39,6 +43,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "owners",
         content: FileContent::Live(backup::owners),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "for restores: the last owner of each disk that was given away",
     },
@@ -46,6 +51,7 @@ static FILES: &[FileDef] = &[
         number: 5,
         name: "readers",
         content: FileContent::Stream(crate::dump::open_readers, None),
+        behaviour: Behaviour::LONG,
         readers: Readers::USERS,
         help: "the readers that serve /dump: your own, or all for an admin",
     },
@@ -56,6 +62,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -63,6 +70,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its kind, VM, state and error, as `key value` lines",
     },
@@ -70,6 +78,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -77,6 +86,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "wait",
         content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        behaviour: Behaviour::WAIT,
         readers: Readers::ANYONE,
         help: "blocks until it has ended, then gives done or failed",
     },

@@ -5,7 +5,7 @@ use super::link::Origin;
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{Completion, Handle, OpenMode, OpenedFile, StreamRequest, is_replaced_at_close, may_continue};
+use blixard_fs_tree::{Behaviour, Completion, Handle, OpenMode, OpenedFile, Resumption, StreamRequest, may_continue};
 use blixard_ninep::client::{ClientFile, OpenPrefetch};
 use blixard_ninep::linux::open;
 use blixard_text::Refusal;
@@ -19,11 +19,6 @@ use std::time::{Duration, Instant};
 const PREFETCH_BYTES: u32 = 8 * 1024;
 /// The read timeout for files that are not streams.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The streams that wait before their first byte, and that any node can serve.
-const REPEATABLE: [&str; 5] = ["wait", "ready", "healthy", "sync", "get"];
-/// The streams that are still of use after a gap.
-const LIVE: [&str; 2] = ["events", "console"];
 
 /// The file as opened on one connection.
 struct SessionFile {
@@ -47,6 +42,7 @@ struct RemoteFile {
     inode: u64,
     mode: OpenMode,
     stream: bool,
+    behaviour: Behaviour,
     /// The qid version at the open.
     version: u32,
     current: Mutex<SessionFile>,
@@ -95,7 +91,7 @@ fn gap_error() -> Refusal {
 }
 
 pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) -> Result<OpenedFile, Refusal> {
-    let stream = shared.inodes.is_stream(inode);
+    let (stream, behaviour) = (shared.inodes.is_stream(inode), shared.inodes.behaviour(inode));
     let open_on = |session: Arc<RemoteSession>| open_and_prefetch(&shared, session, inode, mode, stream);
     let (current, version, prefetched) = shared.with_retry(open_on).await?;
     let (current, prefetched) = (Mutex::new(current), Mutex::new(prefetched));
@@ -106,6 +102,7 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
         inode,
         mode,
         stream,
+        behaviour,
         version,
         current,
         prefetched,
@@ -242,7 +239,8 @@ impl RemoteFile {
 
     async fn read_stream(&self, count: u32) -> Result<Bytes, Refusal> {
         let session = self.shared.link.session().await?;
-        if self.is_named(&REPEATABLE) && !self.was_read.load(Ordering::SeqCst) {
+        let resumption = self.behaviour.resumption;
+        if resumption == Resumption::BeforeFirstByte && !self.was_read.load(Ordering::SeqCst) {
             return self.await_first_part(count).await;
         }
         if self.unreported_gap.swap(false, Ordering::SeqCst) {
@@ -252,7 +250,7 @@ impl RemoteFile {
             Some(file) => file,
             // Programs read on after an error, as BusyBox's cat does after sendfile(2). They must not get the start of
             // the data again, or the usage text in place of a reply.
-            None if self.mark_loss_reported() || !self.is_named(&LIVE) => return Err(gap_error()),
+            None if self.mark_loss_reported() || resumption != Resumption::AfterGap => return Err(gap_error()),
             None => self.reopen(&session, 0).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))?,
         };
         self.was_read.store(true, Ordering::SeqCst);
@@ -269,11 +267,7 @@ impl RemoteFile {
     /// Whether it is one of these files, in a guest's mount.
     fn is_guests(&self, session: &RemoteSession, names: &[&str]) -> bool {
         let is_guest = matches!(session.origin, Origin::Host { .. });
-        is_guest && self.is_named(names)
-    }
-
-    fn is_named(&self, names: &[&str]) -> bool {
-        self.shared.inodes.name(self.inode).is_some_and(|name| names.contains(&name.as_str()))
+        is_guest && self.shared.inodes.name(self.inode).is_some_and(|name| names.contains(&name.as_str()))
     }
 
     /// Asks again on each new connection, as after the loss of a node. A guest that saves its memory is frozen in this
@@ -309,7 +303,7 @@ impl RemoteFile {
 
     /// Whether the server holds written data that it discards with the connection.
     fn has_draft(&self) -> bool {
-        let is_replaced = self.shared.inodes.name(self.inode).is_some_and(|name| is_replaced_at_close(&name));
+        let is_replaced = self.behaviour.writes.is_replaced_at_close();
         self.mid_text.load(Ordering::SeqCst) || is_replaced && self.written.load(Ordering::SeqCst)
     }
 

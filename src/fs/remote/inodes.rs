@@ -3,7 +3,7 @@
 
 use super::link::FileHints;
 use blixard_fs_fuse::ROOT_INODE;
-use blixard_fs_tree::Sizing;
+use blixard_fs_tree::{Behaviour, Sizing};
 use blixard_ninep::client::Fid;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{HashMap, VecDeque};
@@ -111,7 +111,12 @@ impl Inodes {
     }
 
     pub(super) fn sizing(&self, ino: u64) -> Option<Sizing> {
-        Sizing::of_stream(&self.table().inodes.get(&ino).filter(|inode| inode.hints.measurable)?.name)
+        Behaviour::of_name(&self.table().inodes.get(&ino).filter(|inode| inode.hints.measurable)?.name).sizing
+    }
+
+    /// 9P does not carry a file's behaviour, so the name decides.
+    pub(super) fn behaviour(&self, ino: u64) -> Behaviour {
+        self.table().inodes.get(&ino).map_or(Behaviour::PLAIN, |inode| Behaviour::of_name(&inode.name))
     }
 
     pub(super) fn name(&self, ino: u64) -> Option<String> {

@@ -18,7 +18,7 @@ pub use link::ServerLink;
 use blixard_fs_fuse::{
     Attributes, LookupEntry, Mountable, PAGE_BYTES, ROOT_INODE, ReaddirBuffer, StatFs, WRITE_BYTES_MAX,
 };
-use blixard_fs_tree::{Completion, CreateKind, OpenMode, OpenedFile, Sizing};
+use blixard_fs_tree::{Behaviour, Completion, CreateKind, OpenMode, OpenedFile, Sizing};
 use blixard_ninep::client::{ClientError, CreateOperation, Fid, GetattrReply};
 use blixard_ninep::linux::getattr;
 use blixard_ninep::{Qid, WALK_NAMES_MAX};
@@ -296,6 +296,10 @@ impl Mountable for RemoteTree {
 
     fn name(&self, _uid: u32, inode: u64) -> Option<String> {
         self.0.inodes.name(inode)
+    }
+
+    fn behaviour(&self, _uid: u32, inode: u64) -> Behaviour {
+        self.0.inodes.behaviour(inode)
     }
 
     fn sizing(&self, _uid: u32, inode: u64) -> Option<Sizing> {

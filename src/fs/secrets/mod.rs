@@ -11,7 +11,7 @@ use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use blixard_engine_state::{Command, KeyVerb, ObjectKind, Permission, SecretId, SecretVerb, State};
-use blixard_fs_tree::{OpenMode, gone};
+use blixard_fs_tree::{Behaviour, OpenMode, gone};
 use blixard_text::comma_list;
 use blixard_text::host::HostPattern;
 use blixard_text::url_place::UrlPlace;
@@ -22,6 +22,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per secret",
     },
@@ -29,6 +30,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write name=NAME to create a secret",
     },
@@ -36,6 +38,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all secrets as a JSON array",
     },
@@ -43,6 +46,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_secrets, Some(Permission::Read)),
+        behaviour: Behaviour::EVENTS,
         readers: Readers::ANYONE,
         help: "live events of all secrets and of the cluster key; write from=SEQ to resume",
     },
@@ -50,6 +54,7 @@ static FILES: &[FileDef] = &[
         number: 5,
         name: "status",
         content: FileContent::Live(render::key_status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the cluster key's id, its nodes, its export and the progress of a rotation",
     },
@@ -57,6 +62,7 @@ static FILES: &[FileDef] = &[
         number: 6,
         name: "ctl",
         content: FileContent::Ctl(KEY_VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "verbs for the cluster key; read it to list them",
     },
@@ -72,6 +78,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -79,6 +86,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its owner, state and version, as `key value` lines",
     },
@@ -86,6 +94,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "value",
         content: FileContent::WriteOnly(value::open),
+        behaviour: Behaviour::SECRET,
         readers: Readers::OWNER,
         help: "write up to 1 MiB and close it to replace the value; it cannot be read",
     },
@@ -93,6 +102,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },

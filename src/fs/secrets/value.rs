@@ -5,6 +5,7 @@
 use crate::core::commit::{self, EmptyWrite, End, Offsets, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
+use crate::core::truncations::{Holes, TruncationWatch, hole_at_end};
 use blixard_engine_services::secrets::envelope::ValueSealer;
 use blixard_engine_state::secret::{Secret, VALUE_BYTES_MAX, value_too_long};
 use blixard_engine_state::{Command, SecretId, SecretVerb};
@@ -21,7 +22,8 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         return Err(Refusal::invalid("invalid open: a secret cannot be appended to; replace it with > instead of >>"));
     }
     let secret = request.state.secrets.get(SecretId(request.object)).ok_or_else(gone)?.clone();
-    let sink = ValueSink { open: OpenContext::of(request), secret, sealer: None };
+    let truncations = request.server.truncations().watch(request.caller, request.file, Holes::Refused("value"));
+    let sink = ValueSink { open: OpenContext::of(request), secret, sealer: None, truncations };
     Ok(commit::open(OpenContext::of(request), sink, commit::write_only))
 }
 
@@ -30,6 +32,7 @@ struct ValueSink {
     secret: Arc<Secret>,
     /// Present from the first write until the commit.
     sealer: Option<ValueSealer>,
+    truncations: TruncationWatch,
 }
 
 impl Sink for ValueSink {
@@ -53,6 +56,7 @@ impl Sink for ValueSink {
             verbs.extend(self.sealer.as_mut().map(|sealer| sealer.append(chunk)).transpose().map_err(Refusal::from)?);
             self.submit(std::mem::take(&mut verbs)).await?;
         }
+        self.truncations.record_write(offset + data.len() as u64);
         Ok(Progress::Accepted)
     }
 
@@ -65,13 +69,17 @@ impl Sink for ValueSink {
     }
 
     fn close(&mut self, end: End) -> Result<(), Refusal> {
-        let Some(upload) = self.sealer.as_ref().map(ValueSealer::upload) else { return Ok(()) };
-        let verb = match end {
-            End::Closed { .. } => SecretVerb::Commit { upload },
-            End::Incomplete | End::Aborted => SecretVerb::Abort { upload },
-        };
-        self.open.server.submit_on_close(self.open.principal(), self.command(verb));
-        if end == End::Aborted { Err(commit::not_saved("value")) } else { Ok(()) }
+        let is_closed = matches!(end, End::Closed { .. });
+        let lacks_end = is_closed && self.truncations.hole_bytes() > 0;
+        if let Some(upload) = self.sealer.as_ref().map(ValueSealer::upload) {
+            let verb =
+                if is_closed && !lacks_end { SecretVerb::Commit { upload } } else { SecretVerb::Abort { upload } };
+            self.open.server.submit_on_close(self.open.principal(), self.command(verb));
+            if end == End::Aborted {
+                return Err(commit::not_saved("value"));
+            }
+        }
+        if lacks_end { Err(hole_at_end("value")) } else { Ok(()) }
     }
 }
 

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use document::Document;
 use plan::{Plan, Step};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::OnceCell;
 
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
@@ -76,15 +77,27 @@ pub(super) fn open_apply(request: &RequestContext<'_>, mode: OpenMode) -> Result
     let open = OpenContext::of(request);
     let reply = ReplyBuffer::default();
     let quota = request.server.open_quota().acquire(request.caller)?;
+    let is_unfinished = Arc::new(AtomicBool::new(false));
     let sink = Apply {
         open: open.clone(),
         quota,
         text: Vec::new(),
         reply: reply.clone(),
         is_readable: mode.read,
+        is_unfinished: is_unfinished.clone(),
         shown_deletions: None,
     };
-    Ok(commit::open(open, sink, move |_, count| reply.read(count, || Bytes::from_static(USAGE.as_bytes()))))
+    Ok(commit::open(open.clone(), sink, move |_, count| {
+        // An empty reply would mean that the cluster matches the file.
+        if is_unfinished.load(Ordering::SeqCst) {
+            return Completion::Now(open.record_error(Err(unfinished())));
+        }
+        reply.read(count, || Bytes::from_static(USAGE.as_bytes()))
+    }))
+}
+
+fn unfinished() -> Refusal {
+    Refusal::invalid("invalid spec file: nothing was done; end it with the line 'apply'")
 }
 
 struct Apply {
@@ -93,6 +106,8 @@ struct Apply {
     text: Vec<u8>,
     reply: ReplyBuffer,
     is_readable: bool,
+    /// The text so far lacks its last line.
+    is_unfinished: Arc<AtomicBool>,
     /// Those of a `diff prune=yes` on this open file, which its user may have confirmed.
     shown_deletions: Option<Vec<String>>,
 }
@@ -109,7 +124,9 @@ impl Sink for Apply {
         }
         self.quota.charge(bytes)?;
         self.text.extend_from_slice(&data);
-        match Document::is_complete(&self.text) {
+        let is_complete = Document::is_complete(&self.text);
+        self.is_unfinished.store(!is_complete && !self.text.is_empty(), Ordering::SeqCst);
+        match is_complete {
             true => Ok(Progress::Complete),
             false if self.is_readable => Ok(Progress::Accepted),
             // A close cannot fail, so `cp FILE apply` would seem to have worked.
@@ -147,7 +164,7 @@ impl Sink for Apply {
     fn close(&mut self, _end: End) -> Result<(), Refusal> {
         match self.text.is_empty() {
             true => Ok(()),
-            false => Err(Refusal::invalid("invalid spec file: nothing was done; end it with the line 'apply'")),
+            false => Err(unfinished()),
         }
     }
 }

@@ -13,7 +13,7 @@ use blixard_engine_state::HealthState;
 use blixard_engine_state::attr_table::Names;
 use blixard_engine_state::storage::{CephChanges, CephSpec};
 use blixard_engine_state::{Command, ObjectKind, Permission, State, StorageVerb};
-use blixard_fs_tree::OpenMode;
+use blixard_fs_tree::{Behaviour, OpenMode};
 use blixard_text::{Attr, Refusal};
 
 static FILES: &[FileDef] = &[
@@ -21,6 +21,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "new",
         content: FileContent::New(&CloneFile { right: Permission::Administer, command: new, usage }),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes to add a storage",
     },
@@ -28,6 +29,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per storage",
     },
@@ -35,6 +37,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "the same as a JSON array",
     },
@@ -45,6 +48,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -52,6 +56,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its health, use and attributes, as `key value` lines",
     },
@@ -59,6 +64,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -66,6 +72,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "wait",
         content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        behaviour: Behaviour::WAIT,
         readers: Readers::USERS,
         help: "blocks until the nodes have tried it, then gives its health",
     },

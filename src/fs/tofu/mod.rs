@@ -16,7 +16,7 @@ mod writer;
 
 pub(super) use memory::LargeStates;
 
-use super::access::privacy::Readers;
+use super::access::privacy::{Guests, Readers};
 use super::core::handles::FixedText;
 use super::core::qid::kind;
 use super::core::table::{BlobFile, CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
@@ -25,6 +25,7 @@ use crate::core::json;
 use blixard_engine_state::tofu::TofuVerb;
 use blixard_engine_state::tofu::WorkspaceSpec;
 use blixard_engine_state::{ObjectKind, Permission, WorkspaceId};
+use blixard_fs_tree::Behaviour;
 use std::sync::Arc;
 
 /// A read-only text for those who may read the workspace's state.
@@ -43,6 +44,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per OpenTofu or Terraform workspace",
     },
@@ -50,6 +52,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CloneFile { right: Permission::Create, command: verbs::new, usage: verbs::usage }),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write name=NAME to create a workspace",
     },
@@ -57,6 +60,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all workspaces as a JSON array",
     },
@@ -67,6 +71,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(verbs::VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -74,6 +79,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE.whole_for(Readers::USERS),
         help: "its owner, serial, lineage and attributes, as `key value` lines",
     },
@@ -81,6 +87,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "state",
         content: FileContent::Blob(&state_file::CURRENT),
+        behaviour: Behaviour::DOCUMENT,
         readers: Readers::USERS,
         help: "the current state; to replace it, write a state, after a line lock=ID if any",
     },
@@ -88,6 +95,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "lock",
         content: restricted_text!(render::lock),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the lock's id, holder and age; empty if the workspace is not locked",
     },
@@ -95,6 +103,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 5,
         name: "lock.json",
         content: restricted_text!(render::lock_info),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the holder's LockInfo, as its client sent it",
     },
@@ -102,6 +111,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 6,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -113,6 +123,7 @@ static CALL: CallFile = CallFile::immediate(verbs::VERBS);
 static HISTORY: Subdirectory = Subdirectory {
     number: 16,
     name: "history",
+    guests: Guests::None,
     files: HISTORY_FILES,
     member_label: "SERIAL",
     member_files: VERSION_FILES,
@@ -126,6 +137,7 @@ static HISTORY_FILES: &[FileDef] = &[FileDef {
     number: 17,
     name: "list",
     content: FileContent::Live(render::history),
+    behaviour: Behaviour::PLAIN,
     readers: Readers::USERS,
     help: "one line per stored version, oldest first",
 }];
@@ -135,6 +147,7 @@ static VERSION_FILES: &[FileDef] = &[
         number: 18,
         name: "status",
         content: restricted_text!(render::version_status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "who wrote the version and when, its size and its hashes",
     },
@@ -142,6 +155,7 @@ static VERSION_FILES: &[FileDef] = &[
         number: 19,
         name: "state",
         content: FileContent::Blob(&state_file::STORED),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the state, as it was written",
     },

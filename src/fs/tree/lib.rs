@@ -11,6 +11,8 @@ pub mod fair_slots;
 pub mod logins;
 pub mod sessions;
 
+pub use blixard_api::behaviour::{Behaviour, BlockingKind, Format, Resumption, Sizing, Writes};
+
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -209,24 +211,14 @@ pub trait Handle: Send + Sync {
 /// An empty write at this offset means [`Handle::abort_upload`]. Unlike the call, it passes through 9P.
 pub const ABORT_OFFSET: u64 = 0xB4 << 56;
 
-/// Whether the writable file of this name gets a new value at its close, and cannot tell by itself if that is complete.
-pub fn is_replaced_at_close(name: &str) -> bool {
-    matches!(name, "userdata" | "value" | "data" | "disk")
-}
-
 /// Whether a write may be one chunk of a longer text. Editors and stdio split their output at multiples of 4 KiB.
 pub fn may_continue(data: &[u8]) -> bool {
     !data.is_empty() && data.len().is_multiple_of(4096)
 }
 
-/// Whether a write is a chunk that ends inside a line. A file for which [`joins_chunks`] is true holds it back.
+/// Whether a write is a chunk that ends inside a line. A file with [`Writes::ChunkedText`] holds it back.
 pub fn ends_mid_line(data: &[u8]) -> bool {
     may_continue(data) && !data.ends_with(b"\n")
-}
-
-/// Whether the file of this name joins the chunks of a text, and drops a last chunk that ends inside a line.
-pub fn joins_chunks(name: &str) -> bool {
-    name == "routes"
 }
 
 /// The result of an open.
@@ -237,62 +229,6 @@ pub struct OpenedFile {
     /// Each write holds command lines that take effect on their own, so a write that the client split at its transfer
     /// size must be rejected.
     pub commands: bool,
-}
-
-/// How a stream behaves whose reads wait for an event. A frontend needs this to read ahead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BlockingKind {
-    /// Each open has its own cursor. A write, if the file accepts one, sets the cursor and can safely be repeated.
-    Cursor,
-    /// A read may consume the data for all opens. Writes do not affect reads.
-    Pipe,
-    /// Reads return the replies to the writes of this open, which must never be repeated.
-    Reply,
-}
-
-impl BlockingKind {
-    /// The kind of the stream with this name, or `None` if it never waits for an event. The name decides, because it is
-    /// all that a 9P client knows.
-    pub fn of_stream(name: &str) -> Option<BlockingKind> {
-        match name {
-            "events" | "wait" | "ready" | "healthy" | "get" | "work" => Some(BlockingKind::Cursor),
-            "console" | "out" | "err" => Some(BlockingKind::Pipe),
-            "call" => Some(BlockingKind::Reply),
-            _ => None,
-        }
-    }
-}
-
-/// How a stream behaves whose length can be measured. [`Stat::size`] is 0 for it, because measuring may block; the FUSE
-/// frontend asks the open file with a [`StreamRequest`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sizing {
-    /// It only grows, and can be read at any offset.
-    Growing,
-    /// It is generated for each open, and can only be read in order.
-    Generated,
-    /// It is short and takes no [`StreamRequest`], so it is read whole to measure it.
-    Short,
-    /// Like `Short`, and it differs at every open.
-    Sample,
-    /// It takes no [`StreamRequest`] either, but reading it whole may take long.
-    Long,
-}
-
-impl Sizing {
-    /// The behaviour of a measurable stream with this name.
-    pub fn of_stream(name: &str) -> Option<Sizing> {
-        match name {
-            "log" | "out" | "err" => Some(Sizing::Growing),
-            "backup" | "disk" | "data" => Some(Sizing::Generated),
-            "export" | "tokens" | "efivars" | "tpm" | "timed-log" | "last-output" => Some(Sizing::Short),
-            "metrics" | "screen" | "stats" | "usage" | "vm-usage" | "local" | "sessions" | "denied" | "requests" => {
-                Some(Sizing::Sample)
-            }
-            "list" | "json" | "get" | "leaks" | "recovery" => Some(Sizing::Long),
-            _ => None,
-        }
-    }
 }
 
 /// A read at this offset asks whether a job's output has ended, and gets [`COMPLETE_REPLY`] if so. Other
@@ -381,6 +317,11 @@ pub trait Tree: Send + Sync + 'static {
     /// Only the qid fields. This can be cheaper than `stat`, whose size may require rendering a text.
     fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
         self.stat(caller, qid_path).map(|stat| QidInfo::of(&stat))
+    }
+
+    /// How the file must be read and written. The default is what a remote client assumes.
+    fn behaviour(&self, caller: &Caller, qid_path: QidPath) -> Behaviour {
+        Behaviour::of_name(&self.name(caller, qid_path).unwrap_or_default())
     }
 
     /// `Some` for a stream that answers every [`StreamRequest`] of its kind.

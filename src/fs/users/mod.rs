@@ -14,7 +14,7 @@ use blixard_engine_state::{
     Command, ExternalId, ExternalVerb, ObjectKind, Permission, Quota, QuotaChanges, QuotaResource, Role, State, User,
     UserId, UserVerb, VmId,
 };
-use blixard_fs_tree::OpenMode;
+use blixard_fs_tree::{Behaviour, OpenMode};
 use blixard_text::attrs::{self, shown};
 use blixard_text::{
     Attr, Message, Refusal, columns::Table, comma_list, kv::KeyValues, message, name, size, time::rfc3339, yes_no,
@@ -30,6 +30,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "list",
         content: FileContent::Text(list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per user",
     },
@@ -37,6 +38,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes, read the new user's number",
     },
@@ -44,6 +46,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all users as a JSON array",
     },
@@ -56,6 +59,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -63,6 +67,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "the user's role, uid, confinement, usage and quota, as `key value` lines",
     },
@@ -70,6 +75,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(one_json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "the same as a JSON object",
     },
@@ -77,6 +83,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "tokens",
         content: FileContent::Stream(tokens::open, Some(Permission::Administer)),
+        behaviour: Behaviour::SHORT,
         readers: Readers::ADMINS,
         help: "the user's tokens for HTTP; write `issue` or `revoke token=ID`",
     },

@@ -6,6 +6,7 @@ use super::render;
 use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
+use crate::core::truncations::SPARSE_ADVICE;
 use crate::forward;
 use blixard_engine::local::vm_disks::{FIRMWARE_STATE_BYTES_MAX, FirmwareState};
 use blixard_engine_state::VmId;
@@ -156,7 +157,7 @@ impl StateSink {
             return Ok(());
         }
         let (_, _, contents) = format_of(self.kind);
-        Err(Refusal::invalid(format!("invalid {contents}: the file is truncated; nothing was saved")))
+        Err(Refusal::invalid(format!("invalid {contents}: the file is truncated; nothing was saved; {SPARSE_ADVICE}")))
     }
 }
 

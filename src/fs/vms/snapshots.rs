@@ -1,15 +1,17 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
 use super::{chunks, disk, render, verb, views};
-use crate::access::privacy::{Reader, Readers};
+use crate::access::privacy::{Guests, Reader, Readers};
 use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
+use blixard_fs_tree::Behaviour;
 use blixard_text::{Refusal, columns::Table, kv::KeyValues, name, size, yes_no};
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 24,
     name: "snapshots",
+    guests: Guests::All,
     files: FILES,
     member_label: "NAME",
     member_files: SNAPSHOT_FILES,
@@ -23,7 +25,8 @@ static FILES: &[FileDef] = &[FileDef {
     number: 25,
     name: "list",
     content: FileContent::Text(list),
-    readers: Readers::USERS,
+    behaviour: Behaviour::PLAIN,
+    readers: Readers::USERS.and_guests(),
     help: "one line per snapshot, oldest first",
 }];
 
@@ -32,13 +35,15 @@ static SNAPSHOT_FILES: &[FileDef] = &[
         number: 26,
         name: "status",
         content: FileContent::Text(status),
-        readers: Readers::USERS,
+        behaviour: Behaviour::PLAIN,
+        readers: Readers::USERS.and_guests(),
         help: "its state, time and size, as `key value` lines",
     },
     FileDef {
         number: 27,
         name: "disk",
         content: FileContent::Export(disk::snapshot::open),
+        behaviour: Behaviour::EXPORT,
         readers: Readers::OWNER,
         help: "the disk as of this snapshot, as a qcow2 file",
     },
@@ -46,6 +51,7 @@ static SNAPSHOT_FILES: &[FileDef] = &[
         number: 28,
         name: "chunks",
         content: FileContent::Restricted(chunks::open),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::OWNER,
         help: "that disk's hashes and chunks, for backups; read it for its requests",
     },

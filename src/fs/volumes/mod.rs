@@ -14,6 +14,7 @@ use super::vms::disk;
 use crate::core::facts::KindFacts;
 use blixard_engine_state::volume::named::VolumeState;
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, State, VolumeId, VolumeVerb};
+use blixard_fs_tree::Behaviour;
 use blixard_text::Refusal;
 
 // The texts are live, because the state records the use of a volume with its VM.
@@ -22,6 +23,7 @@ static FILES: &[FileDef] = &[
         number: 1,
         name: "new",
         content: FileContent::New(&CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage }),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "write attributes to create a volume",
     },
@@ -29,6 +31,7 @@ static FILES: &[FileDef] = &[
         number: 2,
         name: "list",
         content: FileContent::Live(render::list),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "one line per volume",
     },
@@ -36,6 +39,7 @@ static FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "all volumes as a JSON array",
     },
@@ -43,6 +47,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_volumes, Some(Permission::Read)),
+        behaviour: Behaviour::EVENTS,
         readers: Readers::USERS,
         help: "live events of all volumes; write from=SEQ to resume",
     },
@@ -53,6 +58,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 1,
         name: "ctl",
         content: FileContent::Ctl(VERBS),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::ANYONE,
         help: "control verbs; read it to list them",
     },
@@ -60,6 +66,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(render::status),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::USERS,
         help: "its state, size, VM and node, as `key value` lines",
     },
@@ -67,6 +74,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 3,
         name: "json",
         content: FileContent::Live(render::json),
+        behaviour: Behaviour::JSON,
         readers: Readers::USERS,
         help: "its status as a JSON object",
     },
@@ -74,6 +82,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 4,
         name: "wait",
         content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
+        behaviour: Behaviour::WAIT,
         readers: Readers::USERS,
         help: "blocks until it has no work, then gives its state",
     },
@@ -83,6 +92,7 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Restricted(|request, mode| {
             disk::open(request, DiskKey::Named(VolumeId(request.object)), mode)
         }),
+        behaviour: Behaviour::DISK,
         readers: Readers::OWNER,
         help: "its contents as a qcow2 file, to read or replace while no guest uses it",
     },
@@ -90,6 +100,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 6,
         name: "chunks",
         content: FileContent::Restricted(super::vms::chunks::open_volume),
+        behaviour: Behaviour::PLAIN,
         readers: Readers::OWNER,
         help: "the chunks of a detached volume, for backups; read it for its requests",
     },
@@ -97,6 +108,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 7,
         name: "lost",
         content: FileContent::Export(super::vms::lost::open_volume),
+        behaviour: Behaviour::LONG,
         readers: Readers::OWNER,
         help: "looks for its files; empty unless they are gone",
     },

@@ -30,7 +30,10 @@ fn diodcat_and_diodls() {
         let mut names: Vec<_> = listed.split_whitespace().filter(|name| name.parse::<u64>().is_ok()).collect();
         names.sort_by_key(|name| name.parse::<u64>().unwrap());
         assert_eq!(names, (0..MANY_COUNT).map(|n| n.to_string()).collect::<Vec<_>>());
-        let long = stdout_of(&run("diodls", &server, "/", &["-l", "/"]));
+        // It walks every name of the listing, and reports a failure only on standard error.
+        let long = run("diodls", &server, "/", &["-l", "/"]);
+        assert_eq!(String::from_utf8_lossy(&long.stderr), "");
+        let long = stdout_of(&long);
         assert!(long.lines().any(|line| line.starts_with("-r--r--r--") && line.contains("README")), "{long}");
         assert!(long.lines().any(|line| line.starts_with("drwxr-xr-x") && line.contains("dir")), "{long}");
         for (tool, path) in [("diodcat", "secret"), ("diodcat", "nowhere"), ("diodls", "/nowhere")] {

@@ -152,9 +152,12 @@ fn walk() {
         assert_eq!(qids(&raw.walk(1, 1, &["dir"])).len(), 1);
         assert_eq!(qids(&raw.walk(1, 1, &["sub"])).len(), 1);
         assert_eq!(qids(&raw.walk(0, 6, &[".."; 16])).len(), 16);
-        for (name, errno) in
-            [("", EINVAL), (".", EINVAL), ("a/b", EINVAL), ("a\0b", EINVAL), (&"x".repeat(256), ENAMETOOLONG)]
-        {
+        // Only 9P2000.L lists it.
+        match dialect {
+            Dialect::L => assert_eq!(qids(&raw.walk(0, 8, &["dir", "."])), qids(&raw.walk(0, 9, &["dir"])).repeat(2)),
+            _ => assert!(raw.walk(0, 8, &["."]).is_error(EINVAL)),
+        }
+        for (name, errno) in [("", EINVAL), ("a/b", EINVAL), ("a\0b", EINVAL), (&"x".repeat(256), ENAMETOOLONG)] {
             assert!(raw.walk(0, 7, &[name]).is_error(errno), "{name:?}");
         }
     }

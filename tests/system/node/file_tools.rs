@@ -123,6 +123,103 @@ cmp vms/$other/disk $T/disk
     );
 }
 
+/// rsync skips a file whose size and time are those of its copy, and compares whole seconds.
+#[test]
+fn a_time_changes_with_the_contents() {
+    on_both_mounts(
+        &Node::qemu(),
+        r#"
+modified() { stat -c %y $1; }
+next_second() { local now=$(date +%s); until_true "test \$(date +%s) != $now"; }
+vm=vms/$(blixard launch tiny v$RANDOM memory=128M); cat $vm/ready
+job=jobs/$(blixard new jobs cmd=cat in=open); exec 3> $job/in
+echo one >&3; grep -m 1 one $job/out
+echo '-> queue=a' > jobs/routes
+files="$vm/stats $vm/log $job/out jobs/routes clock"
+rsync -aR $files $T/copy; cp -a $T/copy $T/first
+next_second
+echo two >&3; grep -m 1 two $job/out
+echo '-> queue=b' > jobs/routes
+echo '# typed' > $vm/console; until_true "grep -q typed $vm/log"
+rsync -aR $files $T/copy
+for file in $files; do
+    fails cmp -s $T/first/$file $T/copy/$file
+    test $T/copy/$file -nt $T/first/$file
+done
+# tar fails if a time changes while it has the file open.
+tar cf $T/all.tar $vm/stats $job/out clock nodes/*/leaks
+exec 3>&-; cat $job/wait
+echo kill > $vm/ctl; cat $vm/wait
+settled="$vm/log $vm/spec $job/out $job/get jobs/routes README"
+before=$(modified "$settled")
+next_second; blixard new jobs cmd=true at=24h
+same "$(modified "$settled")" "$before"
+echo > jobs/routes
+"#,
+    );
+}
+
+#[test]
+fn a_truncation_keeps_the_routes_and_says_so() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+notices() { grep -c "keeps its contents; to remove them, use 'echo > jobs/routes'" err || true; }
+# A connection's first error hides those of others.
+fails tee ctl <<< mistake; expected=$(notices)
+: > jobs/routes; echo '-> queue=a' > jobs/routes; touch jobs/routes; : >> jobs/routes
+for truncate in ': > jobs/routes' 'cp /dev/null jobs/routes' 'truncate -s 0 jobs/routes'; do
+    eval "$truncate"
+    expected=$((expected + 1))
+    until_true 'test $(notices) -ge $expected'
+    same "$(cat jobs/routes)" '-> queue=a'
+done
+echo > jobs/routes
+fails grep queue jobs/routes
+same $(notices) $expected
+"#,
+    );
+}
+
+#[test]
+fn a_secret_that_ends_with_a_hole_is_not_saved_in_part() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+secret=secrets/s$RANDOM; echo name=${secret#*/} > secrets/new
+head -c 8192 /dev/urandom > $T/tail; truncate -s 400K $T/tail $T/hole
+fails cp $T/tail $secret/value
+tail -n 1 err | grep "cp --sparse=never"
+# cp writes nothing here, and a size that comes first may only announce the data.
+fails tee $secret/ctl <<< mark; cp $T/hole $secret/value
+until_true "sed -n '/mark/h; /mark/!H; \${x;p}' err | grep 'cp --sparse=never'"
+grep 'state.*empty' $secret/status
+cp --sparse=never $T/tail $secret/value
+until_true "grep 'state.*ready' $secret/status"
+"#,
+    );
+}
+
+#[test]
+fn an_attempt_to_edit_a_spec_names_the_commands_that_change_it() {
+    on_both_mounts(
+        &simulated(),
+        r#"
+name=v$RANDOM; blixard new vms name=$name image=tiny
+vi() { vim -N -u NONE -i NONE --not-a-term --cmd 'set directory=.,~/' "$@" -c 'q!' vms/$name/spec &> $T/screen || true; }
+hint="'spec' is read-only; write 'set ATTR=VALUE' to vms/$name/ctl, or run 'blixard edit $name'"
+vi; fails grep $name err
+for save in w 'w!'; do
+    fails tee vms/$name/ctl <<< mistake
+    vi -c 'normal A cpus=2' -c $save
+    tail -n 1 err | grep -F "$hint"
+done
+fails tee nodes/*/spec <<< labels=a
+tail -n 1 err | grep "write 'set ATTR=VALUE' to nodes/.*/ctl$"
+"#,
+    );
+}
+
 #[test]
 fn each_open_backup_keeps_its_own_size() {
     on_both_mounts(

@@ -54,3 +54,4 @@ pub mod transcripts;
 mod users;
 mod verbs;
 mod volumes;
+mod writers;

@@ -2,23 +2,19 @@
 
 use crate::core::commit::{self, End, Offsets, Progress, Sink, WriteError};
 use crate::core::handles::{OpenContext, submit};
-use crate::core::qid::kind;
-use crate::core::server::Extension;
 use crate::core::table::RequestContext;
+use crate::core::truncations::{Holes, TruncationWatch};
 use crate::forward;
 use blixard_engine::local::vm_disks::DiskUpload;
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::volume::named::VolumeState;
-use blixard_engine_state::{Command, Conditions, DiskKey, DiskWriteStatus, State, VmId, VmVerb, VolumeId};
+use blixard_engine_state::{Command, Conditions, DiskKey, DiskWriteStatus, State, VmId, VmVerb};
 use blixard_engine_volumes::dir::qcow2::{HEADER_BYTES, Header, check_upload_header};
 use blixard_fs_tree::{ABORT_OFFSET, Handle, OpenMode, gone};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 static OUTCOME: TaskKind = TaskKind::new("disk-write-outcome");
@@ -38,35 +34,9 @@ struct DiskSink {
 struct Upload {
     target: Arc<Target>,
     written_bytes: u64,
-    final_size: Arc<AtomicU64>,
+    truncations: TruncationWatch,
     /// Takes the length of the hole at the end.
     finish: oneshot::Sender<u64>,
-}
-
-/// The size that each upload was given after its last write, which is how cp(1) ends a file with a hole.
-#[derive(Default)]
-pub(crate) struct FinalSizes(Mutex<HashMap<DiskKey, Weak<AtomicU64>>>);
-
-impl FinalSizes {
-    fn watch(&self, disk: DiskKey, size: &Arc<AtomicU64>) {
-        let mut sizes = self.0.lock();
-        sizes.retain(|_, size| size.strong_count() > 0);
-        sizes.insert(disk, Arc::downgrade(size));
-    }
-}
-
-impl Extension for FinalSizes {
-    fn truncated(&self, kind: u8, object: u64, file: &str, bytes: u64) {
-        let disk = match (kind, file) {
-            (kind::VMS, "disk") => DiskKey::Root(VmId(object)),
-            (kind::VOLUMES, "data") => DiskKey::Named(VolumeId(object)),
-            _ => return,
-        };
-        let sizes = self.0.lock();
-        if let Some(size) = sizes.get(&disk).and_then(Weak::upgrade) {
-            size.fetch_max(bytes, Ordering::SeqCst);
-        }
-    }
 }
 
 /// Where the data goes. Dropping it ends the upload.
@@ -96,10 +66,8 @@ impl Sink for DiskSink {
         upload.target.write_zeros(offset.saturating_sub(upload.written_bytes)).await?;
         upload.written_bytes = offset.saturating_add(data.len() as u64);
         upload.target.write(data).await?;
-        // A size that was set in advance must not pad a file that is cut short.
-        upload.final_size.store(0, Ordering::SeqCst);
+        upload.truncations.record_write(upload.written_bytes);
         if offset == 0 {
-            self.open.server.extension::<FinalSizes>()?.watch(self.disk, &upload.final_size);
             OUTCOME.spawn(record_outcome(self.open.clone(), self.disk)).detach();
         }
         self.upload = Some(upload);
@@ -116,8 +84,7 @@ impl Sink for DiskSink {
 
     fn close(&mut self, end: End) -> Result<(), Refusal> {
         let (Some(upload), End::Closed { .. }) = (self.upload.take(), end) else { return Ok(()) };
-        let hole = upload.final_size.load(Ordering::SeqCst).saturating_sub(upload.written_bytes);
-        upload.finish.send(hole).map_err(|_| commit::not_saved("disk"))
+        upload.finish.send(upload.truncations.hole_bytes()).map_err(|_| commit::not_saved("disk"))
     }
 }
 
@@ -126,7 +93,8 @@ impl Upload {
         let target = Arc::new(Target::open(open, disk, first).await?);
         let (finish, finished) = oneshot::channel();
         OUTCOME.spawn(target.clone().end(finished)).detach();
-        Ok(Upload { target, written_bytes: 0, final_size: Arc::default(), finish })
+        let truncations = open.server.truncations().watch(&open.caller, open.file, Holes::Allowed);
+        Ok(Upload { target, written_bytes: 0, truncations, finish })
     }
 }
 

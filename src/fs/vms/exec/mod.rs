@@ -17,13 +17,15 @@ pub(super) use new::open_dial;
 pub(crate) use registry::ExecSessions;
 pub(crate) use request::USAGE as NEW_USAGE;
 
-use crate::access::privacy::Readers;
+use crate::access::privacy::{Guests, Readers};
 use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
 use blixard_engine_state::{AccessTarget, Permission, VmId};
+use blixard_fs_tree::Behaviour;
 
 pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 16,
     name: "exec",
+    guests: Guests::Ancestors,
     files: FILES,
     member_label: "N",
     member_files: SESSION_FILES,
@@ -37,7 +39,8 @@ static FILES: &[FileDef] = &[FileDef {
     number: 17,
     name: "new",
     content: FileContent::Stream(new::open, Some(Permission::Use)),
-    readers: Readers::ANYONE,
+    behaviour: Behaviour::PLAIN,
+    readers: Readers::ANYONE.and_ancestors(),
     help: "write a command to run in the guest, read the session's number",
 }];
 
@@ -46,35 +49,40 @@ static SESSION_FILES: &[FileDef] = &[
         number: 18,
         name: "ctl",
         content: FileContent::Stream(files::open_ctl, Some(Permission::Use)),
-        readers: Readers::OWNER,
+        behaviour: Behaviour::PLAIN,
+        readers: Readers::OWNER.and_ancestors(),
         help: "verbs: signal, resize, eof, close; read it for their usage",
     },
     FileDef {
         number: 19,
         name: "in",
         content: FileContent::Stream(files::open_in, Some(Permission::Use)),
-        readers: Readers::OWNER,
+        behaviour: Behaviour::INPUT,
+        readers: Readers::OWNER.and_ancestors(),
         help: "the command's standard input",
     },
     FileDef {
         number: 20,
         name: "out",
         content: FileContent::Stream(files::open_out, Some(Permission::Use)),
-        readers: Readers::OWNER,
+        behaviour: Behaviour::PIPE,
+        readers: Readers::OWNER.and_ancestors(),
         help: "its standard output; reading consumes it",
     },
     FileDef {
         number: 21,
         name: "err",
         content: FileContent::Stream(files::open_err, Some(Permission::Use)),
-        readers: Readers::OWNER,
+        behaviour: Behaviour::PIPE,
+        readers: Readers::OWNER.and_ancestors(),
         help: "its standard error; reading consumes it",
     },
     FileDef {
         number: 22,
         name: "wait",
         content: FileContent::Stream(files::open_wait, Some(Permission::Use)),
-        readers: Readers::OWNER,
+        behaviour: Behaviour::WAIT,
+        readers: Readers::OWNER.and_ancestors(),
         help: "blocks until it has exited, then gives its exit status",
     },
 ];

@@ -451,6 +451,11 @@ mod soak {
         }
 
         #[test]
+        fn the_logs_of_a_failed_update_are_copied_through_another_node() {
+            run(local, 2, "remote-logs");
+        }
+
+        #[test]
         fn a_service_is_cloned_after_the_loss_of_its_site() {
             run(local, 1, "services service-recovery");
         }
