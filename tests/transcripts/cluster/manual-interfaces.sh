@@ -77,6 +77,7 @@ ann
 20G
 $ VISUAL='sed -i s/tags=prod/tags=test/' follow interfaces/specs.md#change-one-vm-in-an-editor; output; blixard apply $HOME/lab.blx
 change vm web: tags prod -> test
+...the set lab can still prune...
 change vm web: tags test -> prod
 # diff exits with 1, because it finds the queue to prune.
 $ sed -i '/^queue /d' $HOME/lab.blx; here='/diff/s/$/ || [ $? = 1 ]/; /apply/s/$/ --yes/'
