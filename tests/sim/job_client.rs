@@ -218,14 +218,20 @@ impl JobClient {
                 .map(|id| id.0)
                 .collect()
         };
+        let with_lost_results: Vec<u64> = {
+            let state = &self.world.reference().whole;
+            let lost = state.jobs.iter().filter(|job| state.has_lost_results(job.summary()));
+            lost.map(|job| job.array_parent().unwrap_or(job.id).0).collect()
+        };
         let (job, verb) = {
             let mut random = self.world.random();
-            let verbs = ["cancel", "cancel", "retry", "retry dependents=yes", "delete", "go"];
+            let verbs = ["cancel", "cancel", "retry", "retry dependents=yes", "retry lost=yes", "delete", "go"];
             let verb = random.pick(&verbs).copied().unwrap_or_default();
             // Prefer active jobs, since the others are cancelled often enough.
             let candidates = match verb {
                 "cancel" if random.percent(70) => &active,
                 "retry dependents=yes" if !failed_dependencies.is_empty() => &failed_dependencies,
+                "retry lost=yes" if !with_lost_results.is_empty() => &with_lost_results,
                 _ => &recent,
             };
             let Some(job) = random.pick(candidates).copied() else { return };

@@ -134,6 +134,13 @@ fn is_retried(entry: &Entry, old: &Job) -> bool {
         || ((old.is_dead_letter() || is_array) && of_queue)
 }
 
+/// Whether the entry asks for lost results, and this job has had such results or is their array.
+fn is_retried_as_lost(before: &State, entry: &Entry, old: &Job) -> bool {
+    let is_down = |id| !before.nodes.get(id).is_some_and(|node| node.up && !node.lease.expired);
+    let is_lost = old.array.is_some() || (old.exit.is_some() && old.node.is_none_or(is_down));
+    is_lost && has_verb(entry, old.array_parent().unwrap_or(old.id), &JobVerb::RetryLost)
+}
+
 /// Whether the entry may revive this job as a dependent: it was cancelled, and none of its dependencies stays failed.
 fn is_revived(after: &State, entry: &Entry, old: &Job) -> bool {
     let is_request = |command: &Command| match command {
@@ -201,7 +208,7 @@ impl JobOracle {
         for (old, new) in after.jobs.changed_since(&before.jobs) {
             match (old, new) {
                 (old, Some(new)) => {
-                    self.on_changed(after, entry, old.map(AsRef::as_ref), new, attempts, &mut violations);
+                    self.on_changed((before, after), entry, old.map(AsRef::as_ref), new, attempts, &mut violations);
                     if new.attempt > old.map_or(0, |old| old.attempt) {
                         placed.push(new.clone());
                     }
@@ -302,7 +309,7 @@ impl JobOracle {
 
     fn on_changed(
         &mut self,
-        after: &State,
+        (before, after): (&State, &State),
         entry: &Entry,
         old: Option<&Job>,
         new: &Job,
@@ -322,6 +329,7 @@ impl JobOracle {
         if let Some(old) = old.filter(|old| old.state.is_final())
             && old.state != new.state
             && !is_retried(entry, old)
+            && !is_retried_as_lost(before, entry, old)
             && !is_revived(after, entry, old)
         {
             violations.push(format!("job {} went from {} to {} without a request", new.id, old.state, new.state));
@@ -362,11 +370,17 @@ impl JobOracle {
         }
     }
 
+    /// A member is kept as long as its array. None if that has not ended.
+    fn kept_until(&self, job: &Job) -> Option<u64> {
+        let record = self.records.get(&job.array_parent().filter(|_| job.expires_with_array).unwrap_or(job.id).0)?;
+        record.ends.last().map(|(_, at, _)| at + record.spec.keep_ms)
+    }
+
     fn on_removed(&mut self, after: &State, entry: &Entry, old: &Job, violations: &mut Vec<String>) {
+        let kept = self.kept_until(old);
         let Some(record) = self.records.get_mut(&old.id.0) else { return };
         record.removed = true;
         self.removed += 1;
-        let kept = record.ends.last().map(|(_, at, _)| at + record.spec.keep_ms);
         let is_deleted = old.array_parent().into_iter().chain([old.id]).any(|id| has_verb(entry, id, &JobVerb::Delete));
         if !is_deleted && kept.is_none_or(|until| until > after.now().millis()) {
             violations.push(format!("job {} was purged early: it must be kept until {kept:?}", old.id));
@@ -490,8 +504,9 @@ impl JobOracle {
                         return Some(format!("job {} is still ready although it fits on node {}", job.id, node.id));
                     }
                 }
+                end if end.is_final() && job.array_parent().is_some_and(|array| waiting.contains(&array)) => {}
                 end if end.is_final() => {
-                    let until = record.ends.last().map_or(0, |(_, at, _)| at + record.spec.keep_ms);
+                    let until = self.kept_until(job).unwrap_or(0);
                     if now > until + 5_000 {
                         return Some(format!("job {} expired at {until} but still exists at {now}", job.id));
                     }

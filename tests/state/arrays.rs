@@ -128,11 +128,10 @@ fn arrays_are_bounded_and_created_atomically() {
 #[test]
 fn removed_members_keep_their_outcome() {
     let mut cluster = cluster();
-    let array = cluster.create_job(JobSpec { keep_ms: 60_000, ..array_of(3) });
+    let array = cluster.create_job(array_of(3));
     cluster.job_report(array + 1, ended(ExitKind::Code(1))).unwrap();
     cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
-    cluster.advance(100_000);
-    assert!(cluster.state.jobs.get(JobId(array + 1)).is_none(), "its retention time has passed");
+    cluster.submit_ok(user("ann"), job_verb(array + 1, JobVerb::Delete));
     cluster.job_report(array + 3, ended(ExitKind::Code(1))).unwrap();
     cluster.advance(1);
     assert_eq!(cluster.job_state(array), JobState::Failed);
@@ -157,7 +156,7 @@ fn a_member_gives_up_its_slot_during_a_backoff() {
 }
 
 #[test]
-fn the_parent_holds_the_input_until_every_member_has_succeeded() {
+fn the_parent_holds_the_input_until_it_is_removed() {
     let mut cluster = cluster();
     let array = cluster.create_job(JobSpec { input: InputMode::Open, ..array_of(2) });
     let input = |job| Command::JobInput { job: JobId(job), bytes: b"data".to_vec(), end: true };
@@ -170,6 +169,8 @@ fn the_parent_holds_the_input_until_every_member_has_succeeded() {
         assert_eq!([0, 1, 2].map(|index| cluster.state.jobs.input_bytes(JobId(array + index))), [4, 0, 0]);
     }
     cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(cluster.state.jobs.input_bytes(JobId(array)), 4);
+    cluster.submit_ok(user("ann"), job_verb(array, JobVerb::Delete));
     assert_eq!(cluster.state.jobs.input(JobId(array)), None);
 }
 
@@ -179,7 +180,6 @@ fn a_failed_upload_fails_every_member() {
     let array = cluster.create_job(JobSpec { input: InputMode::Files, ..limited(2, 1) });
     let step = InputStep::Fail { message: "no space".to_owned() };
     cluster.submit_ok(user("ann"), Command::JobInputStore { job: JobId(array), step });
-    cluster.job_report(array + 1, ended(ExitKind::Ended)).unwrap();
     for job in array..=array + 2 {
         assert_eq!(cluster.job_state(job), JobState::Failed);
         assert!(cluster.submit_err(user("ann"), job_verb(job, JobVerb::Retry)).1.contains("its input"));

@@ -213,7 +213,9 @@ fn specs() -> impl Strategy<Value = Box<JobSpec>> {
         2 => Just(JobSpec { input: InputMode::Open, ..job_spec() }),
         3 => (1_u32..4).prop_map(|count| JobSpec { count: Some(count), ..job_spec() }),
         2 => Just(JobSpec { input: InputMode::Open, ..crate::arrays::limited(3, 2) }),
+        1 => Just(JobSpec { input: InputMode::Files, ..crate::arrays::limited(3, 2) }),
         1 => Just(JobSpec { schedule: every_minute(), ..job_spec() }),
+        1 => Just(JobSpec { schedule: every_minute(), input: InputMode::Files, ..job_spec() }),
     ];
     let (keep_ms, when) = (select(vec![0, 60_000, 100_000, 86_400_000]), select(DependencyCondition::ALL));
     (kinds, select(vec![0_u32, 0, 0, 1]), keep_ms, when, select(QUEUES.to_vec())).prop_map(
@@ -226,8 +228,8 @@ fn specs() -> impl Strategy<Value = Box<JobSpec>> {
 fn steps() -> impl Strategy<Value = Step> {
     let users = || select(vec!["ann", "ann", "root", "bob"]);
     let keys = || prop::option::weighted(0.1, 0_u8..2);
-    let verbs =
-        select(vec![JobVerb::Go, JobVerb::Cancel, JobVerb::Retry, JobVerb::RetryWithDependents, JobVerb::Delete]);
+    let retries = [JobVerb::Retry, JobVerb::RetryWithDependents, JobVerb::RetryLost];
+    let verbs = select([&[JobVerb::Go, JobVerb::Cancel, JobVerb::Delete], &retries[..]].concat());
     let exits = [ExitKind::Code(0), ExitKind::Code(0), ExitKind::Code(1), ExitKind::TimedOut].map(ended);
     let reports = select([exits.to_vec(), vec![started(), JobReport::Lost { message: "lost".to_owned() }]].concat());
     let queue_verbs = select(vec![QueueVerb::Retry, QueueVerb::Purge, QueueVerb::Delete]);
@@ -251,6 +253,21 @@ proptest! {
         failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
         ..ProptestConfig::default()
     })]
+
+    /// A restore leaves all results behind.
+    #[test]
+    fn lost_members_run_again_whether_or_not_they_are_evicted(codes in prop::collection::vec(0_u8..2, 3)) {
+        let mut twins = Twins::new();
+        let array = twins.create(JobSpec { count: Some(3), ..job_spec() });
+        for _ in 0..2 {
+            (array + 1..).zip(&codes).for_each(|(member, code)| twins.report(member, ended(ExitKind::Code(*code))));
+            twins.advance(1);
+            prop_assert!(twins.is_evicted(array + 1));
+            twins.restore();
+            twins.submit(user("ann"), job_verb(array, JobVerb::RetryLost)).unwrap();
+            prop_assert_eq!(twins.evicting.state.jobs.count_in(JobState::Assigned), 3);
+        }
+    }
 
     #[test]
     fn eviction_is_invisible(steps in prop::collection::vec(steps(), 1..80)) {

@@ -245,7 +245,9 @@ fn job_table_is_complete() {
     JobState::ALL.iter().copied().for_each(states);
     assert_eq!(rows(&sections["verbs"]).len(), JobState::ALL.len() + 2);
     let verbs = |verb: JobVerb| match verb {
-        JobVerb::Go | JobVerb::Cancel | JobVerb::Retry | JobVerb::RetryWithDependents | JobVerb::Delete => {}
+        JobVerb::Go | JobVerb::Cancel | JobVerb::Retry | JobVerb::Delete => {}
+        // These depend on other jobs and on nodes, and have tests of their own.
+        JobVerb::RetryWithDependents | JobVerb::RetryLost => {}
     };
     verbs(JobVerb::Go);
     let reports = |report: &JobReport| match report {

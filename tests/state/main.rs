@@ -58,6 +58,7 @@ mod steps;
 mod stored_input;
 #[path = "../support/mod.rs"]
 mod support;
+mod sweeps;
 mod table;
 mod tofu;
 mod tracer;

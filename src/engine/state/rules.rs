@@ -35,7 +35,7 @@ pub const RULES_CALLS: u8 = 26;
 /// save before a host's shutdown, `undo-recovery`, services that wait for shares, unique UUIDs, and AMD's CPU features.
 pub const RULES_SWEEPS: u8 = 27;
 /// Accepted risks, exports of the cluster key, safety snapshots, changes of a hook's owner, failed writes of volumes,
-/// and the processes that a job has lost.
+/// the processes that a job has lost, and the safe keeping of a sweep's results.
 pub const RULES_RISKS: u8 = 28;
 
 /// The rules in force.
@@ -302,5 +302,11 @@ decisions! {
         /// The state keeps the evidence that warnings need: a VM's former name and that a plan has saved it, the
         /// volumes that a snapshot has lost, the failed runs of a schedule, and an image's `WORKDIR`.
         records_evidence_for_warnings,
+        /// An array's members and its input are kept as long as the array.
+        keeps_arrays_whole,
+        /// A job with `in=files` is pending until its input is closed, and may be a schedule.
+        awaits_job_files,
+        /// A node keeps the files that a job has not changed in its input's archive, which older releases do not read.
+        shares_unchanged_job_files,
     }
 }

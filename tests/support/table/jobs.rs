@@ -36,7 +36,7 @@ const VALUES: Rows = &[
     ("every=often", Invalid, "an interval such as 10m"),
     ("every='61 * * * *'", Invalid, "0 to 59"),
     ("every='0 3 * * * Europe/Nowhere'", Invalid, "Nowhere"),
-    ("every=10m in=open", Invalid, "cannot be combined with in=, after= or deadline="),
+    ("every=10m in=open", Invalid, "cannot be combined with in=open, after= or deadline="),
     ("every=10m missed=maybe", Invalid, "skip, once, all"),
     ("missed=all", Invalid, "require every="),
     ("retries=101", Invalid, "between 0 and 100"),

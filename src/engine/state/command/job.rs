@@ -15,11 +15,13 @@ pub enum JobVerb {
     Delete,
     /// Like `Retry`, and also retries the jobs that were cancelled because this one did not succeed.
     RetryWithDependents,
+    /// Runs a job again whose results are on a lost node, or those members of an array. They may have succeeded.
+    RetryLost,
 }
 
 impl JobVerb {
     pub fn is_retry(self) -> bool {
-        matches!(self, JobVerb::Retry | JobVerb::RetryWithDependents)
+        matches!(self, JobVerb::Retry | JobVerb::RetryWithDependents | JobVerb::RetryLost)
     }
 }
 

@@ -125,6 +125,7 @@ impl Command {
             }
             Command::RecallJob(_) | Command::RecallMembers { .. } => RULES_HISTORY,
             Command::Job { verb: JobVerb::RetryWithDependents, .. } => RULES_SWEEPS,
+            Command::Job { verb: JobVerb::RetryLost, .. } => RULES_RISKS,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Upload { .. } => RULES_SWEEPS,
             Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,

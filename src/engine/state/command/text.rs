@@ -468,6 +468,7 @@ impl fmt::Display for JobVerb {
             JobVerb::Cancel => "cancel",
             JobVerb::Retry => "retry",
             JobVerb::RetryWithDependents => "retry dependents=yes",
+            JobVerb::RetryLost => "retry lost=yes",
             JobVerb::Delete => "delete",
         })
     }

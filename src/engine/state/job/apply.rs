@@ -6,8 +6,9 @@ use super::admission::{check_job_environment, insert_job, new_job_id};
 use super::arrays::{change_each_member, create_array, delete_members, retry_array};
 use super::eviction::recall::not_recalled;
 use super::eviction::remove_evicted_job;
-use super::input::TAIL_BYTES_MAX;
+use super::input::{TAIL_BYTES_MAX, close_input};
 use super::lifecycle::{apply_job_change, charge_job_changes, store_job};
+use super::lost_results::retry_lost;
 use super::quota::JobQuotaUsage;
 use super::recurring::create_recurring_job;
 use super::retry::retry_job;
@@ -37,6 +38,7 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     check_env_rules(&spec.env, tx.rules())?;
     spec.check()?;
     spec.check_array_request(tx.rules())?;
+    spec.check_schedule_request(tx.rules())?;
     check_job_environment(tx, &spec)?;
     spec.image.iter().try_for_each(|image| tx.check_may_boot(image))?;
     spec.secrets.iter().try_for_each(|secret| tx.state.secret_for(user, &secret.name).map(drop))?;
@@ -55,7 +57,8 @@ pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Resu
     if spec.input != InputMode::None {
         tx.state.jobs.inputs.insert(id, JobInput::default());
     }
-    let job = Job::new(id, spec, rule, user, unmet, now);
+    let mut job = Job::new(id, spec, rule, user, unmet, now);
+    job.await_files(tx.rules());
     if job.spec.schedule.is_some() {
         create_recurring_job(tx, job, request);
     } else {
@@ -80,12 +83,13 @@ pub(crate) fn job_verb(
         check_target_vm_access(tx, job.spec.vm)?;
     }
     let change = match verb {
-        JobVerb::Go => tx.state.jobs.close_input(&job),
+        JobVerb::Go => close_input(tx, &mut job)?,
         JobVerb::Cancel if job.array.is_some() => return change_each_member(tx, &job, |_, job| Ok(job.cancel())),
         JobVerb::Cancel => job.cancel(),
         JobVerb::Retry if job.array.is_some() => retry_array(tx, &mut job)?,
         JobVerb::Retry => retry_job(tx, &mut job)?,
         JobVerb::RetryWithDependents => return retry_with_dependents(tx, job),
+        JobVerb::RetryLost => return retry_lost(tx, job),
         JobVerb::Delete => {
             let change = tx.state.jobs.deletion_of(&job)?;
             delete_members(tx, id, job.member_count())?;
@@ -109,7 +113,7 @@ fn evicted_job_verb(
             let members = tx.state.jobs.member_ids(job.id, job.member_count).len();
             charge_job_changes(tx, members).map(|()| Reply::Unchanged)
         }
-        JobVerb::Retry | JobVerb::RetryWithDependents => Err(not_recalled(job.id)),
+        JobVerb::Retry | JobVerb::RetryWithDependents | JobVerb::RetryLost => Err(not_recalled(job.id)),
         JobVerb::Delete => {
             delete_members(tx, job.id, job.member_count)?;
             remove_evicted_job(tx, job.id);
@@ -130,9 +134,11 @@ fn job_with_input(tx: &Transaction<'_>, id: JobId) -> Result<(Job, JobInput), Re
         return Err(Refusal::busy(format!("job {id} cannot accept input: it has finished")));
     };
     let has_input = job.spec.input != InputMode::None;
-    if let Some(array) = job.array_parent().filter(|_| has_input) {
+    let holder = job.input_holder();
+    if has_input && holder != id {
+        let parent = if job.index.is_some() { "array" } else { "schedule" };
         return Err(Refusal::invalid(format!(
-            "invalid write: job {id} reads the input of its array; write to jobs/{array}/in"
+            "invalid write: job {id} reads the input of its {parent}; write to jobs/{holder}/in"
         )));
     }
     // The parent of an array has no stop reason: it ends when its members have.
@@ -154,7 +160,7 @@ fn input_closed(id: JobId) -> Refusal {
 
 /// Appends to a job's input, and closes it if `end` is set.
 pub(crate) fn append_job_input(tx: &mut Transaction<'_>, id: JobId, bytes: &[u8], end: bool) -> Result<Reply, Refusal> {
-    let (job, mut input) = job_with_input(tx, id)?;
+    let (mut job, mut input) = job_with_input(tx, id)?;
     if input.is_closed() {
         return if bytes.is_empty() { Ok(Reply::Unchanged) } else { Err(input_closed(id)) };
     }
@@ -175,13 +181,10 @@ pub(crate) fn append_job_input(tx: &mut Transaction<'_>, id: JobId, bytes: &[u8]
     if !bytes.is_empty() {
         input.push(bytes);
     }
-    if end {
-        input.close();
-    }
     tx.state.jobs.charge_quota(&job.owner, JobQuotaUsage::input(added_bytes));
     tx.state.jobs.inputs.insert(id, input);
-    store_job(tx, job, EventKind::Set);
-    Ok(Reply::Done)
+    let change = if end { close_input(tx, &mut job)? } else { JobChange::Changed(EventKind::Set) };
+    Ok(apply_job_change(tx, job, change))
 }
 
 pub(crate) fn store_job_input(tx: &mut Transaction<'_>, id: JobId, step: &InputStep) -> Result<Reply, Refusal> {
@@ -246,7 +249,7 @@ fn stage_part(
     if (part.start, tail_bytes) != (tx.state.jobs.stored_input_bytes(id), input.len()) {
         return Err(input_changed(id));
     }
-    tx.state.jobs.check_part_fits(&job, part)?;
+    tx.state.jobs.make_room_for_part(&job, part)?;
     let held = HeldPart { part: part.clone(), nodes: vec![tx.cx.node] };
     tx.state.jobs.stored_inputs.entry(id).or_default().stage(StagedPart { held, tail_bytes, target, seq: tx.cx.seq });
     Ok(Reply::Done)

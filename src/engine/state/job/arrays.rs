@@ -4,13 +4,13 @@
 //! The parent never runs on a node. It is pending until all members have finished and succeeds if they all did, so
 //! waiting for the parent waits for the whole array. A verb written to the parent applies to every member.
 //!
-//! The parent holds the input, and every member reads all of it.
+//! The parent holds the input, and every member reads all of it. The members and the input are kept until the parent
+//! is deleted or expires, so a result that was ready early outlasts the slowest member.
 
 use super::JobChange;
 use super::admission::{insert_job, new_job_id};
 use super::eviction::recall::not_recalled;
-use super::eviction::remove_evicted_job;
-use super::lifecycle::{apply_job_change, change_each_job, charge_job_changes, store_job};
+use super::lifecycle::{change_each_job, charge_job_changes, remove_members, store_job};
 use super::retry::{check_input_is_kept, retry_without_parent};
 use crate::rules::{RULES_SWEEPS, Rules};
 use crate::transaction::Transaction;
@@ -68,11 +68,6 @@ impl Job {
         self.index.map(|index| JobId(self.id.0.saturating_sub(u64::from(index) + 1)))
     }
 
-    /// The job that holds this job's input: the parent of its array, or else itself.
-    pub fn input_holder(&self) -> JobId {
-        self.array_parent().unwrap_or(self.id)
-    }
-
     /// Counts a member that was cancelled together with this parent.
     pub(super) fn count_cancelled(&mut self) {
         self.array.iter_mut().for_each(|members| members.add_outcome(JobState::Cancelled));
@@ -128,7 +123,9 @@ impl JobSpec {
     pub(crate) fn check_count(&self) -> Result<(), Refusal> {
         let Some(count) = self.count else { return Ok(()) };
         if self.schedule.is_some() {
-            return Err(Refusal::invalid("invalid count=: it cannot be combined with every="));
+            return Err(Refusal::invalid(
+                "invalid count=: it cannot be combined with every=; use one schedule for each index, or a loop in the command",
+            ));
         }
         if self.after.len().saturating_mul(usize::try_from(count).unwrap_or(usize::MAX)) > ARRAY_DEPENDENCIES_MAX {
             let message = format!(
@@ -179,8 +176,10 @@ pub(super) fn create_array(tx: &mut Transaction<'_>, job: Job, count: u32) -> Re
         let id = new_job_id(tx, &spec.queue, &owner)?;
         tx.state.jobs.dependents.insert((id, parent));
         let (unmet, failed) = tx.state.jobs.register_dependencies(id, &spec)?;
-        let job = Job::new(id, spec.clone(), rule.clone(), &owner, unmet, tx.cx.now);
-        insert_job(tx, Job { index: Some(index), ..job }, failed);
+        let mut job = Job::new(id, spec.clone(), rule.clone(), &owner, unmet, tx.cx.now);
+        (job.index, job.expires_with_array) = (Some(index), tx.rules().keeps_arrays_whole());
+        job.await_files(tx.rules());
+        insert_job(tx, job, failed);
     }
     Ok(Reply::Created(parent.0))
 }
@@ -199,15 +198,7 @@ pub(super) fn change_each_member(
 pub(super) fn delete_members(tx: &mut Transaction<'_>, array: JobId, count: u32) -> Result<(), Refusal> {
     let ids = tx.state.jobs.member_ids(array, count);
     charge_job_changes(tx, ids.len())?;
-    for id in ids {
-        let Some(job) = tx.state.jobs.get(id).map(|job| Job::clone(job)) else {
-            remove_evicted_job(tx, id);
-            continue;
-        };
-        if let Ok(change) = tx.state.jobs.deletion_of(&job) {
-            apply_job_change(tx, job, change);
-        }
-    }
+    remove_members(tx, ids);
     Ok(())
 }
 

@@ -10,7 +10,7 @@ pub(crate) fn postpone_jobs(tx: &mut Transaction<'_>, step: Step) {
     let now_ms = tx.cx.now.millis();
     for job in tx.state.jobs.clone().iter() {
         if job.state.is_final() {
-            if step.was_held_at(job.changed.millis()) && job.due_ms() <= Some(now_ms) {
+            if step.was_held_at(job.changed.millis()) && job.due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
                 // A result is kept from the job's last change.
                 store_job(tx, Job::clone(job), EventKind::Set);
             }

@@ -2,7 +2,11 @@
 //! the job, which for small input is all of it; `stored_input` has what precedes the tail.
 
 use super::JobChange;
-use crate::{EventKind, Job, Jobs};
+use super::arrays::change_each_member;
+use crate::rules::Rules;
+use crate::transaction::Transaction;
+use crate::{EventKind, InputMode, Job, JobId, JobState};
+use blixard_text::Refusal;
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -10,6 +14,9 @@ use std::sync::{Arc, LazyLock};
 
 /// The most input that one job has in the state. Before the rules for stored input, it limits the whole input.
 pub const TAIL_BYTES_MAX: u64 = 1 << 20;
+
+/// How much longer than its `timeout=` a job waits for its files.
+const UPLOAD_TIMEOUT_MS: u64 = 3_600_000;
 
 /// The tail of a job's standard input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,16 +73,49 @@ impl JobInput {
     }
 }
 
-impl Jobs {
-    pub(super) fn close_input(&mut self, job: &Job) -> JobChange {
-        match self.inputs.get_mut(&job.id) {
-            Some(input) if !input.is_closed() && !job.state.is_final() => {
-                input.close();
-                JobChange::Changed(EventKind::Set)
-            }
-            _ => JobChange::Unchanged,
+impl Job {
+    /// The job that holds this job's input: the parent of its array, its schedule, or else itself.
+    pub fn input_holder(&self) -> JobId {
+        self.array_parent().or(self.run_of).unwrap_or(self.id)
+    }
+
+    /// Keeps a job from taking a node's capacity and its own `timeout=` while its files are being uploaded.
+    pub(super) fn await_files(&mut self, rules: Rules) {
+        // An array's members do the waiting.
+        if self.spec.input == InputMode::Files && self.array.is_none() && rules.awaits_job_files() {
+            (self.awaits_files, self.state) = (true, JobState::Pending);
         }
     }
+
+    /// A job with `timeout=` must end even if its client has died during the upload.
+    pub(super) fn upload_deadline_ms(&self) -> Option<u64> {
+        if !self.awaits_files || self.runs.is_some() {
+            return None;
+        }
+        Some(self.changed.millis().saturating_add(self.spec.timeout_ms?).saturating_add(UPLOAD_TIMEOUT_MS))
+    }
+
+    fn files_arrived(&mut self) -> JobChange {
+        self.awaits_files = false;
+        self.ready_if_unblocked()
+    }
+}
+
+/// Closes the job's input, and releases the job or the members that have waited for that.
+pub(super) fn close_input(tx: &mut Transaction<'_>, job: &mut Job) -> Result<JobChange, Refusal> {
+    match tx.state.jobs.inputs.get_mut(&job.id) {
+        Some(input) if !input.is_closed() && !job.state.is_final() => input.close(),
+        _ => return Ok(JobChange::Unchanged),
+    }
+    if job.awaits_files {
+        return Ok(job.files_arrived());
+    }
+    if job.members().any(|id| tx.state.jobs.get(id).is_some_and(|member| member.awaits_files)) {
+        change_each_member(tx, job, |_, member| {
+            Ok(if member.awaits_files { member.files_arrived() } else { JobChange::Unchanged })
+        })?;
+    }
+    Ok(JobChange::Changed(EventKind::Set))
 }
 
 #[cfg(test)]

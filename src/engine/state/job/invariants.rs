@@ -21,10 +21,8 @@ pub(crate) fn check_jobs(state: &State, before: &State) -> Result<(), String> {
                 job.stop_reason.is_none() || job.is_active() || job.state.is_final(),
                 "only an active or finished job has a stop reason",
             ),
-            (
-                job.state != JobState::Ready || (job.unmet_deps == 0 && job.not_before_ms.is_none()),
-                "a ready job is not blocked",
-            ),
+            (job.state != JobState::Ready || !job.waits_for_others(), "a ready job is not blocked"),
+            (!job.awaits_files || job.state == JobState::Pending, "only a pending job awaits its files"),
             (job.not_before_ms.is_none() || job.state == JobState::Pending, "only a pending job has a start time"),
             (job.unmet_deps == 0 || job.state == JobState::Pending, "only a pending job has unfinished dependencies"),
             (
@@ -87,6 +85,10 @@ pub(crate) fn check_job_indexes(state: &State) -> Result<(), String> {
                 job.state.is_final() && jobs.ever_existed(id) && is_unreferenced
             }),
             "an evicted job has ended, is not resident and has no dependents",
+        ),
+        (
+            all_jobs().filter(|job| job.expires_with_array).all(|job| jobs.state_of(job.input_holder()).is_some()),
+            "a member without an expiry has its array",
         ),
         (jobs.dependents.iter().all(is_valid_dependency), "the dependency index matches the jobs"),
         (

@@ -27,7 +27,8 @@ pub(super) fn apply_job_change(tx: &mut Transaction<'_>, job: Job, change: JobCh
 
 /// Stores a changed job, emits its event and updates its allocation and its queue.
 pub(crate) fn store_job(tx: &mut Transaction<'_>, job: Job, event: EventKind) {
-    let (old, new) = tx.state.jobs.store(tx.cx, job, event);
+    let rules = tx.rules();
+    let (old, new) = tx.state.jobs.store(tx.cx, job, event, rules);
     archive_job_change(tx, old.as_deref(), &new);
     account_for_job(tx, old.as_deref(), Some(&new));
     tx.state.queues.index_job(old.as_deref(), Some(&new), tx.cx.now.millis());
@@ -50,6 +51,31 @@ fn remove_job(tx: &mut Transaction<'_>, job: &Job) {
     let old = tx.state.jobs.remove(tx.cx, job.id);
     account_for_job(tx, old.as_deref(), None);
     tx.state.queues.index_job(old.as_deref(), None, tx.cx.now.millis());
+}
+
+/// Removes the members of a job that is about to expire. Returns their number.
+fn expire_members(tx: &mut Transaction<'_>, id: JobId) -> usize {
+    let Some(array) = tx.state.jobs.summary(id).filter(|_| tx.rules().keeps_arrays_whole()) else { return 0 };
+    let ids = tx.state.jobs.member_ids(id, array.member_count);
+    let count = ids.len();
+    remove_members(tx, ids);
+    count
+}
+
+/// Removes those that may be deleted, just before their array.
+pub(super) fn remove_members(tx: &mut Transaction<'_>, ids: Vec<JobId>) {
+    for id in ids {
+        let Some(job) = tx.state.jobs.get(id).map(|job| Job::clone(job)) else {
+            remove_evicted_job(tx, id);
+            continue;
+        };
+        if let Ok(change) = tx.state.jobs.deletion_of(&job) {
+            apply_job_change(tx, job, change);
+        } else if job.expires_with_array {
+            // It outlives its array, and would otherwise never expire.
+            tx.state.jobs.replace(Job { expires_with_array: false, ..job });
+        }
+    }
 }
 
 /// Handles the end of a run, which may release runs that it was delaying.
@@ -120,16 +146,22 @@ pub(crate) fn fire_job_timers(tx: &mut Transaction<'_>) {
     let is_retained = |id: &JobId| jobs.notifying.contains(id) || has_just_ended(*id);
     let due: Vec<(u64, JobId)> = due.filter(|(_, id)| !is_retained(id)).take(JOB_BATCH_MAX).collect();
     let mut due = due.into_iter().peekable();
-    for _ in 0..JOB_BATCH_MAX {
+    let mut handled = 0;
+    while handled < JOB_BATCH_MAX {
+        handled += 1;
         // Evicted jobs expire in their turn.
         let expired = tx.state.jobs.evicted.next_expiry().filter(is_due);
         let Some((_, id)) = due.next_if(|timer| expired.is_none_or(|expired| *timer < expired)) else {
             let Some((_, id)) = expired else { return };
+            handled += expire_members(tx, id);
             remove_evicted_job(tx, id);
             continue;
         };
         let Some(mut job) = tx.state.jobs.get(id).map(|job| Job::clone(job)) else { continue };
         let change = job.on_timer(now);
+        if change == JobChange::Remove {
+            handled += expire_members(tx, id);
+        }
         apply_job_change(tx, job, change);
     }
 }

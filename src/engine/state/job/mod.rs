@@ -13,6 +13,7 @@
 //!
 //!   cancel: pending, ready ─▶ cancelled; assigned, running ─▶ cancelled once the attempt has stopped
 //!   retry:  failed, dead, timed-out, cancelled ─▶ pending
+//!   retry lost=yes: any final state, if its node is lost ─▶ pending
 //!   delete: any final state ─▶ removed
 //! ```
 //!
@@ -41,6 +42,7 @@ pub(super) mod eviction;
 pub(super) mod input;
 pub(super) mod invariants;
 pub(super) mod lifecycle;
+mod lost_results;
 pub(super) mod quota;
 pub(super) mod recurring;
 mod restore;
@@ -74,7 +76,7 @@ pub const LOSSES_MAX: u32 = 10;
 
 words!(
     JobState: "state" {
-        /// Waiting for its start time, its dependencies or a retry backoff.
+        /// Waiting for its start time, its dependencies, its files or a retry backoff.
         Pending = "pending",
         /// Queued for a node with capacity.
         Ready = "ready",
@@ -249,6 +251,12 @@ pub struct Job {
     /// Oldest first. It is empty if all attempts ran on one node.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub former_nodes: ThinVec<FormerNode>,
+    /// It is pending until the archive of its `in=files` is complete.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub awaits_files: bool,
+    /// It is a member without an expiry of its own, which is removed together with its array.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub expires_with_array: bool,
 }
 
 /// The effect of a verb or report on a job.
@@ -299,6 +307,8 @@ impl Job {
             changed_seq: 0,
             history: History::default(),
             former_nodes: ThinVec::new(),
+            awaits_files: false,
+            expires_with_array: false,
         };
         if job.is_unblocked() {
             job.state = JobState::Ready;
@@ -309,7 +319,12 @@ impl Job {
     fn is_unblocked(&self) -> bool {
         // Only `release_members` makes a member of a limited array ready.
         let needs_slot = self.spec.extras.running_max.is_some();
-        self.unmet_deps == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none() && !needs_slot
+        !self.waits_for_others() && self.spec.schedule.is_none() && !needs_slot
+    }
+
+    /// True while it lacks a dependency, its start time or its files.
+    fn waits_for_others(&self) -> bool {
+        self.unmet_deps > 0 || self.not_before_ms.is_some() || self.awaits_files
     }
 
     /// True if a node may have a process for this job.
@@ -335,10 +350,13 @@ impl Job {
         match self.state {
             // An array's members have the timers.
             JobState::Pending if self.array.is_some() => None,
-            JobState::Pending => self.not_before_ms.into_iter().chain(self.spec.deadline_ms).min(),
+            JobState::Pending => {
+                [self.not_before_ms, self.spec.deadline_ms, self.upload_deadline_ms()].into_iter().flatten().min()
+            }
             JobState::Ready => self.spec.deadline_ms,
             JobState::Assigned | JobState::Running if injected(Mutant::JobDeadline) => None,
             JobState::Assigned | JobState::Running => self.spec.deadline_ms.filter(|_| self.stop_reason.is_none()),
+            _ if self.expires_with_array => None,
             _ => Some(self.changed.millis().saturating_add(self.spec.keep_ms)),
         }
     }
@@ -354,6 +372,10 @@ impl Job {
         }
         if is_due(self.spec.deadline_ms) {
             return self.request_stop(JobStopReason::Deadline);
+        }
+        if is_due(self.upload_deadline_ms()) {
+            self.set_error("its files did not arrive in time; submit it anew");
+            return self.finish(JobState::TimedOut);
         }
         if !is_due(self.not_before_ms) {
             return JobChange::Unchanged;
@@ -479,6 +501,7 @@ impl Job {
 
     fn enter_final_state(&mut self, state: JobState) -> EventKind {
         (self.state, self.pid, self.not_before_ms, self.unmet_deps) = (state, None, None, 0);
+        self.awaits_files = false;
         let message = self.error.as_deref().unwrap_or_default();
         match state {
             JobState::Succeeded => {

@@ -2,12 +2,13 @@
 
 use super::admission::{check_job_environment, new_job_id};
 use super::lifecycle::store_job;
+use crate::rules::{RULES_RISKS, Rules};
 use crate::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
 use crate::support::message::{ERROR_BYTES_MAX, truncate_message};
 use crate::transaction::Transaction;
 use crate::{
-    AccessTarget, EventKind, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Permission, Reply, RunProgress, State,
-    frozen_messages,
+    AccessTarget, EventKind, InputMode, Job, JobId, JobRequest, JobSpec, JobState, Jobs, Permission, Reply,
+    RunProgress, State, frozen_messages,
 };
 use blixard_text::{Code, Refusal};
 use blixard_util::mutants::{Mutant, injected};
@@ -17,10 +18,25 @@ use thin_vec::ThinVec;
 /// How soon to retry a schedule whose queue or owner's quota was full.
 const FULL_RETRY_DELAY_MS: u64 = 30_000;
 
+impl JobSpec {
+    /// `Command::since` cannot decide this, because older logs have such requests and refused them with EINVAL.
+    pub(super) fn check_schedule_request(&self, rules: Rules) -> Result<(), Refusal> {
+        if self.schedule.is_some() && self.input == InputMode::Files && !rules.awaits_job_files() {
+            return Err(Refusal::invalid(format!(
+                "invalid every=: a schedule takes no files until every node is upgraded (rules {RULES_RISKS})"
+            )));
+        }
+        Ok(())
+    }
+}
+
 impl Job {
     /// When the job's schedule must next be checked.
     pub(super) fn scheduled_ms(&self) -> Option<u64> {
-        self.runs.as_ref().filter(|_| !self.state.is_final()).and_then(|runs| runs.next_ms)
+        if self.state.is_final() || self.awaits_files {
+            return None;
+        }
+        self.runs.as_ref()?.next_ms
     }
 
     /// When the next run will be created. The next check may be earlier: one is due at once after a schedule is
@@ -84,7 +100,7 @@ pub(crate) fn create_due_runs(
     (done_ms, next_ms): (u64, Option<u64>),
 ) -> Result<Reply, Refusal> {
     let is_same_version = |job: &Job| job.version == version || injected(Mutant::RunTwice);
-    let is_current = |job: &&Arc<Job>| !job.state.is_final() && is_same_version(job);
+    let is_current = |job: &&Arc<Job>| !job.state.is_final() && !job.awaits_files && is_same_version(job);
     let Some(job) = tx.state.jobs.get(id).filter(is_current).cloned() else { return Ok(Reply::Unchanged) };
     let Some(runs) = &job.runs else { return Ok(Reply::Unchanged) };
     let from_ms = runs.done_ms;

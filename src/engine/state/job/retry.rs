@@ -42,6 +42,10 @@ pub(super) fn retry_without_parent(tx: &mut Transaction<'_>, job: &mut Job) -> R
         tx.state.check_may_queue(&job.owner, &job.spec, 1)?;
     }
     let change = job.retry(u32::try_from(unfinished.len()).unwrap_or(u32::MAX), tx.cx.now)?;
+    if tx.state.jobs.input(job.input_holder()).is_some_and(|input| !input.is_closed()) {
+        job.await_files(tx.rules());
+    }
+    let change = if job.awaits_files { JobChange::Changed(EventKind::Set) } else { change };
     if job.runs.as_ref().is_some_and(|runs| runs.done_ms > tx.state.wall_ms()) {
         job.schedule_from(tx.state.wall_ms());
     }
@@ -59,6 +63,7 @@ pub(super) fn check_input_is_kept(tx: &Transaction<'_>, job: &Job) -> Result<(),
         let fate = match job.stop_reason {
             Some(JobStopReason::InputFailed) => "could not be stored",
             _ if job.array.is_some() || job.was_cancelled_by_dependency() => "came too late, or is no longer stored",
+            _ if job.run_of.is_some() => "was deleted with its schedule",
             _ => "was evicted to make space for other jobs",
         };
         let message = format!("job {} cannot be retried: its input {fate}; create a new job", job.id);
@@ -72,7 +77,7 @@ pub(super) fn check_input_is_kept(tx: &Transaction<'_>, job: &Job) -> Result<(),
 
 /// Makes the parent wait again for a retried member that had finished in `previous_state`, even if the parent has
 /// finished.
-fn reopen_array_parent(tx: &mut Transaction<'_>, job: &Job, previous_state: JobState) {
+pub(super) fn reopen_array_parent(tx: &mut Transaction<'_>, job: &Job, previous_state: JobState) {
     let Some(array) = job.array_parent().and_then(|parent| tx.state.jobs.get(parent)).cloned() else { return };
     let (mut array, mut members) = (Job::clone(&array), array.array.unwrap_or_default());
     members.remove_outcome(previous_state);

@@ -12,7 +12,7 @@ impl Job {
     /// True if only its array's `running-max=` keeps the job from being ready.
     pub fn waits_for_slot(&self) -> bool {
         let is_limited_member = self.index.is_some() && self.spec.extras.running_max.is_some();
-        is_limited_member && self.state == JobState::Pending && self.unmet_deps == 0 && self.not_before_ms.is_none()
+        is_limited_member && self.state == JobState::Pending && !self.waits_for_others()
     }
 }
 

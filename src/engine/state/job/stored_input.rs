@@ -11,7 +11,7 @@
 //! The input does not change before the commit, so a write takes effect whole or not at all.
 
 use super::quota::{allowance, exceeds_quota};
-use crate::{InputPart, Job, JobId, Jobs, Node, NodeId, NodeScheduleState, Nodes};
+use crate::{InputPart, Job, JobId, JobState, Jobs, Node, NodeId, NodeScheduleState, Nodes};
 use blixard_text::{Refusal, size};
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
@@ -145,8 +145,8 @@ impl Jobs {
         self.stored_inputs.values().flat_map(StoredInput::blobs).map(|held| held.part.sha256.clone()).collect()
     }
 
-    /// Checks the limits for one more part.
-    pub(super) fn check_part_fits(&self, job: &Job, part: &InputPart) -> Result<(), Refusal> {
+    /// Checks the limits for one more part. The input of arrays that have succeeded gives way, oldest first.
+    pub(super) fn make_room_for_part(&mut self, job: &Job, part: &InputPart) -> Result<(), Refusal> {
         check_input_limit(part.end())?;
         if self.stored_input(job.id).is_some_and(|stored| stored.parts.len() >= PARTS_MAX) {
             let message = format!("no capacity: the input has {PARTS_MAX} stored parts; send it in larger writes");
@@ -156,6 +156,14 @@ impl Jobs {
         for (id, stored) in self.stored_inputs() {
             all += stored.bytes();
             own += if self.owner_of(id) == Some(&*job.owner) { stored.bytes() } else { 0 };
+        }
+        while exceeds_quota(own, all, STORED_BYTES_MAX)
+            && let Some(spare) = self.stored_inputs.keys().copied().find(|id| self.has_succeeded(*id))
+        {
+            let bytes = self.stored_input_bytes(spare);
+            all -= bytes;
+            own -= if self.owner_of(spare) == Some(&*job.owner) { bytes } else { 0 };
+            self.remove_input(spare);
         }
         if exceeds_quota(own, all, STORED_BYTES_MAX) {
             return Err(Refusal::no_space(format!(
@@ -167,9 +175,15 @@ impl Jobs {
         Ok(())
     }
 
+    /// The input of such a job is kept only in case its results are lost.
+    fn has_succeeded(&self, id: JobId) -> bool {
+        self.state_of(id) == Some(JobState::Succeeded)
+    }
+
     /// Refuses to remove a node that has the only copy of a part.
     pub(crate) fn check_no_last_input_copy(&self, node: &Node) -> Result<(), Refusal> {
-        match self.stored_inputs().find(|(_, stored)| stored.parts().any(|held| held.nodes == [node.id])) {
+        let mut needed = self.stored_inputs().filter(|(id, _)| !self.has_succeeded(*id));
+        match needed.find(|(_, stored)| stored.parts().any(|held| held.nodes == [node.id])) {
             None => Ok(()),
             Some((job, _)) => Err(Refusal::busy(format!(
                 "node '{}' is busy: it has the only copy of the input of job {job}; drain it or delete the job, or use \
@@ -183,8 +197,10 @@ impl Jobs {
     pub(crate) fn lose_input_copies_on(&mut self, node: NodeId) {
         let ids: Vec<JobId> = self.stored_inputs.keys().copied().collect();
         for id in ids {
-            if let Some(stored) = self.stored_inputs.get_mut(&id) {
-                stored.set_copies(node, false, |_| true);
+            let Some(stored) = self.stored_inputs.get_mut(&id) else { continue };
+            stored.set_copies(node, false, |_| true);
+            if stored.parts().any(|held| held.nodes.is_empty()) && self.has_succeeded(id) {
+                self.remove_input(id);
             }
         }
     }

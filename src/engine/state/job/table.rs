@@ -3,6 +3,7 @@
 use super::eviction::EvictedJobs;
 use super::quota::{JobQuotaUsage, RetainedInputs};
 use super::stored_input::StoredInput;
+use crate::rules::Rules;
 use crate::support::index::{Counts, differences, update_index};
 use crate::support::sub_state::stored_as;
 use crate::transaction::context::Context;
@@ -243,7 +244,13 @@ impl Jobs {
 
 impl Jobs {
     /// Stores a new or changed job under a new version and emits the event. Returns its old and new values.
-    pub(super) fn store(&mut self, cx: &mut Context, mut job: Job, event: EventKind) -> (Option<Arc<Job>>, Arc<Job>) {
+    pub(super) fn store(
+        &mut self,
+        cx: &mut Context,
+        mut job: Job,
+        event: EventKind,
+        rules: Rules,
+    ) -> (Option<Arc<Job>>, Arc<Job>) {
         let old = self.all.get(&job.id).cloned();
         job.record_change(cx.seq, cx.now, &event);
         self.index(old.as_deref(), Some(&job));
@@ -255,7 +262,9 @@ impl Jobs {
                 job.owner = name.clone();
             }
         }
-        if job.state == JobState::Succeeded {
+        // `retry lost=yes` needs the input of an array.
+        let keeps_input = job.array.is_some() && rules.keeps_arrays_whole();
+        if job.state == JobState::Succeeded && !keeps_input {
             self.remove_input(job.id);
         }
         let was_final = old.as_ref().is_some_and(|old| old.state.is_final());

@@ -1,7 +1,7 @@
 //! The table of evicted jobs. Stubs with adjacent IDs are packed into chunks, at about 40 bytes per job with all
 //! indexes, and a snapshot has the same bytes.
 
-use super::stub::EvictedJob;
+use super::stub::{EvictedJob, NO_EXPIRY};
 use crate::support::index::{differences, update_index};
 use crate::support::positional::append;
 use crate::{JobId, JobState, NodeId, VmId};
@@ -217,7 +217,7 @@ impl EvictedJobs {
 }
 
 fn first_expiry(jobs: &[EvictedJob]) -> Option<(u64, JobId)> {
-    jobs.iter().map(|job| (job.expires_ms(), job.id)).min()
+    jobs.iter().filter(|job| job.keep_ms != NO_EXPIRY).map(|job| (job.expires_ms(), job.id)).min()
 }
 
 impl From<Chunks> for EvictedJobs {

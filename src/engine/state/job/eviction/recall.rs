@@ -3,7 +3,7 @@
 //! The submitter reads [`Jobs::needed_for_retry`] from the archive, and puts [`Jobs::recall_command`] before the verb.
 //! If a job is evicted or changes in between, the entry is refused with EAGAIN and the submitter starts over.
 
-use super::stub::EvictedJob;
+use super::stub::{EvictedJob, NO_EXPIRY};
 use crate::transaction::Transaction;
 use crate::{ArchiveRecord, Command, History, Job, JobExit, JobId, JobInput, JobSpec, JobStopReason, Jobs, Reply};
 use blixard_text::Refusal;
@@ -90,31 +90,33 @@ pub(crate) fn recall_members(tx: &mut Transaction<'_>, array: JobId, members: &[
         if version != stub.version {
             return Err(not_recalled(id));
         }
-        let job = Job {
-            state: stub.state,
-            stop_reason,
-            attempt: stub.attempt,
-            version,
-            node: stub.node,
-            failures,
-            losses,
-            not_before_ms: None,
-            index: Some(index),
-            adapter,
-            exit,
-            error,
-            changed: stub.changed,
-            changed_seq: stub.changed_seq,
-            history,
-            ..Job::new(id, spec.clone(), parent.rule.clone(), &stub.owner, 0, parent.created)
-        };
+        let member = stub.to_member(&parent, &spec, index);
+        let job = Job { stop_reason, failures, losses, adapter, exit, error, history, ..member };
         make_resident(tx, &stub, job);
         reply = Reply::Done;
     }
     Ok(reply)
 }
 
-fn make_resident(tx: &mut Transaction<'_>, stub: &EvictedJob, job: Job) {
+impl EvictedJob {
+    /// The member with this index, as far as its stub and its parent have its fields.
+    pub(in crate::job) fn to_member(&self, parent: &Job, spec: &Arc<JobSpec>, index: u32) -> Job {
+        Job {
+            state: self.state,
+            attempt: self.attempt,
+            version: self.version,
+            node: self.node,
+            not_before_ms: None,
+            index: Some(index),
+            changed: self.changed,
+            changed_seq: self.changed_seq,
+            expires_with_array: self.keep_ms == NO_EXPIRY,
+            ..Job::new(self.id, spec.clone(), parent.rule.clone(), &self.owner, 0, parent.created)
+        }
+    }
+}
+
+pub(in crate::job) fn make_resident(tx: &mut Transaction<'_>, stub: &EvictedJob, job: Job) {
     let jobs = &mut tx.state.jobs;
     jobs.evicted.remove(stub.id);
     if let Some(closed) = stub.empty_input {

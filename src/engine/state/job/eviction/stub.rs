@@ -4,6 +4,9 @@ use crate::{Job, JobId, JobState, NodeId, VmId};
 use blixard_util::clock::HybridTime;
 use std::sync::Arc;
 
+/// The `keep_ms` of a member that expires with its array. The packed form has no field for that.
+pub(super) const NO_EXPIRY: u64 = u64::MAX;
+
 /// The stub of an ended job whose other fields are in the archive. A field has the meaning that it has in [`Job`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EvictedJob {
@@ -41,7 +44,7 @@ impl EvictedJob {
             version: job.version,
             changed: job.changed,
             changed_seq: job.changed_seq,
-            keep_ms: job.spec.keep_ms,
+            keep_ms: if job.expires_with_array { NO_EXPIRY } else { job.spec.keep_ms },
             has_exit: job.exit.is_some(),
             member_count: job.member_count(),
             spec_bytes: job.spec.quota_bytes(),

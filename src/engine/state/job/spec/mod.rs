@@ -162,9 +162,9 @@ impl JobSpec {
             return Err(Refusal::invalid("invalid deadline=: it must be later than at="));
         }
         if self.schedule.is_some()
-            && (self.input != InputMode::None || !self.after.is_empty() || self.deadline_ms.is_some())
+            && (self.input == InputMode::Open || !self.after.is_empty() || self.deadline_ms.is_some())
         {
-            return Err(Refusal::invalid("invalid every=: it cannot be combined with in=, after= or deadline="));
+            return Err(Refusal::invalid("invalid every=: it cannot be combined with in=open, after= or deadline="));
         }
         Ok(())
     }
