@@ -62,7 +62,15 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
     ("seccompiler", &["engine::adapters::process"]),
     (
         "tar",
-        &["backup", "cli", "engine::agent::jobs", "engine::services::images::registry", "fs::jobs::tar_prefix", "oci"],
+        &[
+            "backup",
+            "cli",
+            "engine::adapters",
+            "engine::agent::jobs",
+            "engine::services::images::registry",
+            "fs::jobs::tar_prefix",
+            "oci",
+        ],
     ),
     // Its macros take the crate's name as the log target. These modules state a target; the others use util's macros.
     ("tracing", &["fs::ninep::responder", "fs::tree::logins", "util::logging"]),

@@ -15,6 +15,7 @@ mod dashboard;
 mod dispatch;
 mod dump;
 mod edit;
+mod exclude;
 mod exported_passwords;
 mod files;
 mod grammar;

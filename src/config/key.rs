@@ -1,6 +1,7 @@
 //! The table of configuration keys: each key's name, type, parser and printer.
 
 use super::error::ConfigSource;
+use super::job_paths;
 use super::value::{
     RawValue, format_dials, parse_bool, parse_cpus, parse_dial, parse_dns_name, parse_drift_percent, parse_duration_in,
     parse_email_pattern, parse_http_address, parse_hypervisor, parse_insecure_dial, parse_issuer, parse_line,
@@ -461,6 +462,15 @@ pub(super) const KEYS: &[ConfigKey] = &[
         allowed: "a directory, such as \"/srv/blixard\"",
         set: |config, texts| set_scalar(&mut config.shared_dir, texts, |text| parse_path(text).map(Some)),
         get: |config| config.shared_dir.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
+    },
+    ConfigKey {
+        name: job_paths::KEY,
+        flag: None,
+        kind: ValueKind::Text,
+        is_list: true,
+        allowed: "a list of directories and files, such as [\"/opt\"]",
+        set: |config, texts| set_list(&mut config.job_paths, texts, job_paths::parse),
+        get: |config| config.job_paths.iter().map(|added| added.path.to_string_lossy()).collect::<Vec<_>>().join(","),
     },
 ];
 

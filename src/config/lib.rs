@@ -7,12 +7,14 @@
 
 mod error;
 mod file;
+mod job_paths;
 mod key;
 mod oidc;
 mod path_checks;
 mod value;
 
 pub use error::{ConfigError, ConfigErrors, ConfigSource};
+pub use job_paths::JobPath;
 pub use oidc::{OidcConfig, TokenAuthMethod};
 
 use blixard_text::dial::UNIX_PATH_BYTES_MAX;
@@ -167,6 +169,8 @@ pub struct Config {
     pub ingress: IngressConfig,
     /// The directory for disks that this node shares with others, absolute.
     pub shared_dir: Option<PathBuf>,
+    /// What sandboxed jobs may read besides the host's programs.
+    pub job_paths: Vec<JobPath>,
     /// The source of each key that was set.
     sources: BTreeMap<&'static str, ConfigSource>,
 }
@@ -248,6 +252,7 @@ impl Config {
             config.sources.insert(key.name, source);
         }
         config.finalize(&mut errors);
+        job_paths::check(&config, &mut errors);
         ConfigErrors::check_empty(errors)?;
         Ok(config)
     }
@@ -278,6 +283,7 @@ impl Config {
             oidc: OidcConfig::default(),
             ingress: IngressConfig::default(),
             shared_dir: None,
+            job_paths: Vec::new(),
             sources: BTreeMap::new(),
         }
     }
@@ -324,6 +330,11 @@ impl Config {
     /// default is inaccessible, the error suggests flags.
     pub fn check_paths(&self) -> Result<(), ConfigErrors> {
         ConfigErrors::check_empty(path_checks::check(self, &|path, mode| rustix::fs::access(path, mode)))
+    }
+
+    /// What is probably a mistake, but does not stop the node.
+    pub fn warnings(&self) -> Vec<String> {
+        job_paths::warnings(self)
     }
 
     /// Fills in derived defaults and checks the constraints between keys.

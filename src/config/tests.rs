@@ -111,7 +111,9 @@ fn a_file_can_set_every_key() {
          certificate = '/c'\n\
          key = '/k'\n\
          [storage]\n\
-         shared = '/srv/b'\n";
+         shared = '/srv/b'\n\
+         [jobs]\n\
+         read_only_paths = ['/opt']\n";
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
@@ -158,6 +160,45 @@ fn a_provider_needs_tls_and_a_group() {
 fn shared_storage_is_outside_the_data_directory_and_the_tree() {
     assert!(only_error_in("storage.shared = '/var/lib/blixard'").contains("outside the data directory"));
     assert!(only_error_in("storage.shared = '/n/blixard/disks'").contains("hidden by the tree"));
+}
+
+#[test]
+fn a_path_for_jobs_exposes_nothing_private_and_replaces_nothing_of_the_sandbox() {
+    let node = "data = '/opt/b/data'\nstorage.shared = '/srv/b'\nhttp.certificate = '/c'\nhttp.key = '/mnt/tls/key'\n";
+    let refused = [
+        ("/opt", "contains the data directory, /opt/b/data"),
+        ("/opt/b/data/jobs", "is part of the data directory"),
+        ("/srv", "contains the shared storage"),
+        ("/mnt/tls", "contains a key of this node"),
+        ("/n/blixard/vms", "is part of the tree's mount point"),
+        ("/etc/blixard.toml", "the configuration"),
+        ("/etc/ssl", "contains the host's secrets, /etc/ssl/private"),
+        ("/", "would hide the sandbox's own /dev"),
+        ("/etc/", "would hide the sandbox's own /etc/job"),
+        ("/work/tools", "it is in /work"),
+        ("/run/docker.sock", "it is in /run"),
+        ("/usr/../opt", "contains '..'"),
+        ("opt", "must be absolute"),
+        (&"/a".repeat(33), "more than 32 levels deep"),
+    ];
+    for (path, reason) in refused {
+        let error = only_error_in(&format!("{node}jobs.read_only_paths = ['/opt/tools', '{path}']"));
+        assert!(error.starts_with("b.toml:5:39: jobs.read_only_paths: ") && error.contains(reason), "{error}");
+    }
+    let many = format!("jobs.read_only_paths = {:?}", ["/opt"; 33]);
+    assert!(only_error_in(&many).contains("it has 33 paths, and the limit is 32"));
+
+    let config = load_variables(&[("BLIXARD_JOBS_READ_ONLY_PATHS", "/usr/share /no-such-directory/")]).unwrap();
+    let [warning] = &config.warnings()[..] else { panic!("{:?}", config.warnings()) };
+    assert!(warning.contains(": /no-such-directory does not exist"), "{warning}");
+}
+
+#[test]
+fn a_data_directory_behind_a_link_is_private_too() {
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("/usr/share", dir.path().join("link")).unwrap();
+    let error = only_error_in(&format!("data = '{}/link/new'\njobs.read_only_paths = '/usr'", dir.path().display()));
+    assert!(error.contains("contains the data directory, /usr/share/new"), "{error}");
 }
 
 #[test]

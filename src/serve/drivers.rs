@@ -1,7 +1,7 @@
 //! Selects the drivers that run VMs and jobs on this host, real or simulated.
 
-use blixard_config::Config;
-use blixard_engine_adapters::process::ProcessAdapter;
+use blixard_config::{Config, JobPath};
+use blixard_engine_adapters::process::{ProcessAdapter, ReadOnlyPath};
 use blixard_engine_adapters::{Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
 use blixard_engine_host::{DeadlineDir, GUEST_UID_BASE, HostClock, HostParts, HostProcesses};
 use blixard_engine_hypervisor::{Hypervisor, Qemu, Simulated};
@@ -40,7 +40,7 @@ impl HostDrivers {
                 let (mut adapters, mut adapters_missing) = (Vec::<Arc<dyn Adapter>>::new(), Vec::new());
                 match processes {
                     Ok(processes) => {
-                        let processes = Arc::new(processes);
+                        let processes = Arc::new(processes.with_read_only_paths(read_only_paths(config)));
                         let vm = Arc::new(
                             VmAdapter::new(processes.clone(), hypervisor.clone())
                                 .with_templates(&jobs, config.limits.job_templates.into()),
@@ -96,6 +96,11 @@ impl HostDrivers {
             }
         }
     }
+}
+
+fn read_only_paths(config: &Config) -> Vec<ReadOnlyPath> {
+    let paths = config.job_paths.iter().cloned();
+    paths.map(|JobPath { path, resolved, .. }| ReadOnlyPath { path, resolved }).collect()
 }
 
 /// The path of the running executable, even if its file has been replaced. Fences must run the same release as the

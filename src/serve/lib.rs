@@ -92,6 +92,9 @@ impl Default for StartOptions {
 pub fn serve(config: &Config, start: &StartOptions) -> Result<(), ServeError> {
     let set_log_filter = logging::init(config)?;
     config.check_paths()?;
+    for warning in config.warnings() {
+        blixard_util::warn!("{warning}");
+    }
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|e| ServeError::Io("cannot create the runtime", e))?;

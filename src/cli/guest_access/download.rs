@@ -3,7 +3,8 @@
 
 use super::Sink;
 use super::merge::merge;
-use super::paths::{DOWNLOAD_BITS, GuestPath, VersionPath, copy_name, is_standard_stream, local};
+use super::paths::{Attributes, DOWNLOAD_BITS, GuestPath, VersionPath, copy_name, is_standard_stream, local};
+use super::staging::Staging;
 use super::unpack::unpack;
 use crate::dump::DumpClient;
 use blixard_api::dump::{DIRECTORY, escape};
@@ -13,11 +14,11 @@ use blixard_command::failure::Failure;
 use blixard_command::output::warn;
 use bytes::Bytes;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 /// The longest first line of the script's output, in bytes.
 const HEADER_BYTES_MAX: usize = 32;
@@ -27,12 +28,6 @@ const HEADER_BYTES_MAX: usize = 32;
 struct Header {
     is_directory: bool,
     mode: u32,
-}
-
-/// A private directory beside or within the target, in which the copy is assembled. Dropping it removes it.
-struct Staging {
-    directory: PathBuf,
-    target: PathBuf,
 }
 
 pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, recursive: bool) -> Result<(), Failure> {
@@ -55,7 +50,7 @@ pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, re
     })?;
     warning.iter().for_each(warn);
     let header = header.ok_or_else(malformed)?;
-    staging.map_or(Ok(()), |staging| staging.commit(header).map_err(local(&staging.target)))
+    staging.map_or(Ok(()), |staging| commit(&staging, header).map_err(local(&staging.target)))
 }
 
 /// The same from a snapshot or a backup. What cannot be read of a directory fails the command after the rest is copied.
@@ -83,7 +78,7 @@ pub(super) async fn download_version(
             other => other,
         })?;
     }
-    staging.map_or(Ok(()), |staging| staging.commit(header).map_err(local(&staging.target)))?;
+    staging.map_or(Ok(()), |staging| commit(&staging, header).map_err(local(&staging.target)))?;
     if entry.problems_below.is_empty() {
         return Ok(());
     }
@@ -147,43 +142,20 @@ impl Header {
     }
 }
 
-impl Staging {
-    fn create(target: PathBuf) -> io::Result<Staging> {
-        let name = format!(".blixard-cp.{}", blixard_text::hex(blixard_util::random::bytes::<8>()?));
-        // A directory may be a mount point, or have a parent that is not writable.
-        let is_directory = fs::symlink_metadata(&target).is_ok_and(|target| target.is_dir());
-        let directory = if is_directory { target.join(name) } else { target.with_file_name(name) };
-        DirBuilder::new().mode(0o700).create(&directory)?;
-        Ok(Staging { directory, target })
+/// Moves the complete copy into place.
+fn commit(staging: &Staging, header: Header) -> io::Result<()> {
+    if header.is_directory {
+        let tree = staging.tree();
+        fs::create_dir(&tree)?;
+        unpack(BufReader::new(File::open(staging.received())?), &tree, Attributes::OfTarget)?;
+        fs::set_permissions(&tree, Permissions::from_mode(header.mode | 0o700))?;
+        return merge(&tree, &staging.target, Attributes::OfTarget);
     }
-
-    /// The file that holds the data from the guest.
-    fn received(&self) -> PathBuf {
-        self.directory.join("received")
+    if staging.target.as_os_str().as_bytes().ends_with(b"/") {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
     }
-
-    /// Moves the complete copy into place.
-    fn commit(&self, header: Header) -> io::Result<()> {
-        if header.is_directory {
-            let tree = self.directory.join("tree");
-            fs::create_dir(&tree)?;
-            unpack(BufReader::new(File::open(self.received())?), &tree)?;
-            fs::set_permissions(&tree, Permissions::from_mode(header.mode | 0o700))?;
-            return merge(&tree, &self.target);
-        }
-        if self.target.as_os_str().as_bytes().ends_with(b"/") {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
-        }
-        fs::set_permissions(self.received(), Permissions::from_mode(header.mode))?;
-        merge(&self.received(), &self.target)
-    }
-}
-
-impl Drop for Staging {
-    fn drop(&mut self) {
-        // The outcome of the copy matters more than a failure here.
-        let _ = fs::remove_dir_all(&self.directory);
-    }
+    fs::set_permissions(staging.received(), Permissions::from_mode(header.mode))?;
+    merge(&staging.received(), &staging.target, Attributes::OfTarget)
 }
 
 #[cfg(test)]

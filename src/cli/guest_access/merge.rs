@@ -1,15 +1,18 @@
 //! Moves a complete download into place. It follows no symbolic link, since an earlier copy may have brought one.
 
-use super::paths::PERMISSION_BITS;
+use super::paths::{Attributes, PERMISSION_BITS};
 use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Replaces files and merges directories. Nothing moves if a file would replace a directory, or the reverse.
-pub(super) fn merge(new: &Path, old: &Path) -> io::Result<()> {
+pub(crate) fn merge(new: &Path, old: &Path, attributes: Attributes) -> io::Result<()> {
     walk(new, old, |_, _| Ok(()))?;
-    walk(new, old, install)
+    match attributes {
+        Attributes::OfTarget => walk(new, old, install),
+        Attributes::OfSource => walk(new, old, |new, old| fs::rename(new, old)),
+    }
 }
 
 /// Descends through the directories that both have, and calls `action` for everything else in `new`.

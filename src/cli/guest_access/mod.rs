@@ -9,15 +9,16 @@ mod download;
 mod exec;
 mod exportfs;
 mod inventory;
-mod merge;
-mod paths;
+pub(crate) mod merge;
+pub(crate) mod paths;
 mod screen_modes;
 #[cfg(target_os = "linux")]
 mod share;
 mod ssh;
 mod ssh_line;
+pub(crate) mod staging;
 mod terminal;
-mod unpack;
+pub(crate) mod unpack;
 mod upload;
 mod vnc;
 

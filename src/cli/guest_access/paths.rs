@@ -13,6 +13,15 @@ pub(super) const PERMISSION_BITS: u32 = 0o777;
 /// The mode bits that a guest may choose on the host: it cannot make a file writable for other users.
 pub(super) const DOWNLOAD_BITS: u32 = 0o755;
 
+/// Which attributes a copy from an untrusted source gets, within [`DOWNLOAD_BITS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attributes {
+    /// The present time, and the mode of a file that it replaces.
+    OfTarget,
+    /// The time and the mode of the source.
+    OfSource,
+}
+
 /// A path in a guest.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GuestPath {
@@ -78,7 +87,7 @@ pub(super) fn not_utf8(name: &OsStr) -> Failure {
 }
 
 /// The failure of an operation on a local file.
-pub(super) fn local(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub(crate) fn local(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::LocalFile { path: path.to_owned(), error }
 }
 

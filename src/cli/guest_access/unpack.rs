@@ -3,8 +3,10 @@
 //! No entry can reach outside it: paths have only plain components, no symbolic link is ever followed, and no existing
 //! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are skipped.
 
-use super::paths::DOWNLOAD_BITS;
+use super::paths::{Attributes, DOWNLOAD_BITS};
 use blixard_command::output::warn;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -30,19 +32,44 @@ impl<R: Read> Read for Limited<'_, R> {
     }
 }
 
-pub(super) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
+pub(crate) fn unpack(archive: impl Read, root: &Path, attributes: Attributes) -> io::Result<()> {
     let remaining = Cell::new(HEADER_BYTES_MAX);
     let mut archive = Archive::new(Limited { inner: archive, remaining: &remaining });
+    archive.set_overwrite(false);
+    archive.set_preserve_mtime(false);
+    let (mut times, now) = (Vec::new(), clock_gettime(ClockId::Realtime));
     for entry in archive.entries()? {
         let mut entry = entry?;
         remaining.set(u64::MAX);
         let name = entry.path()?.into_owned();
         // The name is quoted because it may contain terminal escapes.
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("{name:?} from the guest: {error}"));
-        resolve(root, &name).and_then(|path| create(root, &path, &mut entry)).map_err(named)?;
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{name:?} in the archive: {error}"));
+        let path = resolve(root, &name).map_err(named)?;
+        create(root, &path, &mut entry).map_err(named)?;
+        if attributes == Attributes::OfSource {
+            times.extend(modified(&entry, now).map(|time| (path, time)));
+        }
         remaining.set(HEADER_BYTES_MAX);
     }
-    Ok(())
+    // A directory's time changes with each entry that it gets.
+    times.iter().try_for_each(|(path, time)| set_modified(path, *time))
+}
+
+/// None for an entry that is skipped, or whose time is out of range.
+///
+/// An archive has whole seconds. This takes the end of the second, or make(1) would find a file older than a target
+/// that was built just before it.
+fn modified(entry: &Entry<'_, impl Read>, now: Timespec) -> Option<Timespec> {
+    if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block | EntryType::Fifo) {
+        return None;
+    }
+    let tv_sec = i64::try_from(entry.header().mtime().ok()?).ok()?;
+    Some(if tv_sec == now.tv_sec { now } else { Timespec { tv_sec, tv_nsec: 999_999_999 } })
+}
+
+fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// The path of an entry, all of whose parents must be real directories below `root`.
@@ -73,6 +100,10 @@ fn create(root: &Path, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Res
             }
             file.set_permissions(Permissions::from_mode(mode))
         }
+        // The tar crate creates the file exclusively, and seeks over its holes.
+        EntryType::GNUSparse => {
+            entry.unpack(path).and_then(|_| fs::set_permissions(path, Permissions::from_mode(mode)))
+        }
         EntryType::Symlink => symlink(link, path),
         // On Linux, link(2) does not follow a symbolic link in the last component.
         EntryType::Link => fs::hard_link(resolve(root, &link)?, path),
@@ -98,6 +129,7 @@ mod tests {
             header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
             header.set_entry_type(*kind);
             header.set_mode(0o4751);
+            header.set_mtime(1_000);
             header.set_size(data.len() as u64);
             header.set_cksum();
             builder.append(&header, data).unwrap();
@@ -117,12 +149,18 @@ mod tests {
             (Link, "h", "./d/f"),
             (Symlink, "s", "d/f"),
         ];
-        unpack(&archive(&entries)[..], root.path()).unwrap();
+        unpack(&archive(&entries)[..], root.path(), Attributes::OfSource).unwrap();
         assert!(!root.path().join("device").exists());
         for name in ["d/f", "h", "s"] {
             assert_eq!(fs::read(root.path().join(name)).unwrap(), b"data");
         }
         assert_eq!(fs::metadata(root.path().join("d/f")).unwrap().permissions().mode() & 0o7777, 0o751);
+        for name in ["d", "d/f", "s"] {
+            assert_eq!(
+                std::os::unix::fs::MetadataExt::mtime(&root.path().join(name).symlink_metadata().unwrap()),
+                1_000
+            );
+        }
     }
 
     #[test]
@@ -144,7 +182,7 @@ mod tests {
         ];
         for entries in cases {
             let root = tempfile::tempdir_in(outer.path()).unwrap();
-            assert!(unpack(&archive(entries)[..], root.path()).is_err(), "{entries:?}");
+            assert!(unpack(&archive(entries)[..], root.path(), Attributes::OfSource).is_err(), "{entries:?}");
         }
         assert_eq!(fs::read_dir(outer.path()).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(&neighbour).unwrap(), "untouched");
@@ -158,7 +196,8 @@ mod tests {
         header.set_size(1 << 32);
         header.set_cksum();
         let root = tempfile::tempdir().unwrap();
-        let error = unpack(Read::chain(&header.as_bytes()[..], io::repeat(b'x')), root.path()).unwrap_err();
+        let error = unpack(Read::chain(&header.as_bytes()[..], io::repeat(b'x')), root.path(), Attributes::OfTarget)
+            .unwrap_err();
         assert!(error.to_string().contains("oversized header"), "{error}");
     }
 }

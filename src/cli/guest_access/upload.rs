@@ -1,6 +1,7 @@
 //! Copies a file or a directory into a guest.
 
 use super::paths::{GuestPath, PERMISSION_BITS, copy_name, is_standard_stream, local, not_utf8};
+use crate::exclude::Excludes;
 use crate::pack::{self, Holes};
 use blixard_client::Cluster;
 use blixard_client::internal::{Session, UPLOAD_SCRIPT};
@@ -62,8 +63,8 @@ impl Source {
         if !recursive {
             return Err(Failure::GuestAccess(format!("{} is a directory; use -r", path.display())));
         }
-        let (data, archiver) = pack::stream(path, Holes::Filled).map_err(local(path))?;
-        Ok(Source { data: Box::new(data), archiver: Some(Box::pin(archiver)), name, mode })
+        let (data, archiver) = pack::stream(path, Holes::Filled, Excludes::default()).map_err(local(path))?;
+        Ok(Source { data: Box::new(data), archiver: Some(archiver), name, mode })
     }
 }
 
@@ -99,7 +100,7 @@ mod tests {
         fs::write(path("copy/-f $x"), "stale").unwrap();
         run(UPLOAD_SCRIPT, &["./copy", "directory", ".", "750"], archive);
         fs::create_dir(path("unpacked")).unwrap();
-        super::super::unpack::unpack(archive, &path("unpacked")).unwrap();
+        super::super::unpack::unpack(archive, &path("unpacked"), super::super::paths::Attributes::OfTarget).unwrap();
         for copy in ["copy/-f $x", "unpacked/-f $x"] {
             assert_eq!(fs::read(path(copy)).unwrap(), b"two");
         }

@@ -1,7 +1,6 @@
-//! A job's input from the command line: standard input, an archive, or a directory as a tar archive.
+//! Sends a job its input from the command line: standard input, or the archive of `--files`.
 
 use super::{cancel_one, read_job};
-use crate::pack::{self, Holes};
 use blixard_client::Cluster;
 use blixard_client::view::JobState;
 use blixard_command::failure::{Failure, at};
@@ -12,7 +11,6 @@ use blixard_text::Code;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
@@ -29,18 +27,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A job's input, and a future to await at EOF, which fails if the input was truncated.
 pub(super) type InputSource = (Box<dyn AsyncRead + Send + Unpin>, BoxFuture<'static, io::Result<()>>);
-
-/// Streams the contents of a directory as a tar archive. Any other file is taken to be an archive already.
-pub(super) fn archive(dir: &Path) -> io::Result<InputSource> {
-    if !dir.is_dir() {
-        let file = tokio::fs::File::from_std(std::fs::File::open(dir)?);
-        return Ok((Box::new(file), async { Ok(()) }.boxed()));
-    }
-    // Fail early, before the job is submitted.
-    std::fs::read_dir(dir)?;
-    let (archive, packed) = pack::stream(dir, Holes::Skipped)?;
-    Ok((Box::new(archive), packed.boxed()))
-}
 
 /// True if the job's input has been closed as complete.
 async fn is_input_complete(client: &Cluster, job: &str) -> Result<bool, Failure> {

@@ -1,11 +1,14 @@
 //! The job commands: `blixard run`, `jobs`, `logs`, `wait` and `cancel`.
 
+mod files;
 mod follow;
 mod input;
 mod mistaken;
 mod received;
+mod results;
 mod run_words;
 mod simulated;
+mod stale_files;
 mod wait;
 
 use crate::files::write_line;
@@ -21,10 +24,12 @@ use blixard_ninep::client::ClientError;
 use blixard_ninep::client::error_log::{ErrorLog, explain};
 use blixard_util::signals::ShutdownSignals;
 use clap::Args;
+use files::Files;
 use follow::{EXIT_CANCELLED, Start, follow, follow_all, print_array, print_once};
 use futures::FutureExt;
-use input::{InputSource, archive, feed_or_cancel, skip_sent_input};
+use input::{InputSource, feed_or_cancel, skip_sent_input};
 pub(super) use input::{input_of, write_input};
+pub(super) use results::Results;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,10 +55,14 @@ pub struct Run {
     /// Send standard input to the job
     #[arg(short = 'i', long, conflicts_with = "files")]
     stdin: bool,
-    /// Copy this directory's contents, or unpack this tar archive (plain or compressed), into the job's working
-    /// directory; at most 1 GiB as an archive, and it must fit in disk=
+    /// Copy this directory's contents or this file, or unpack this tar archive (plain or compressed), into the job's
+    /// working directory; at most 1 GiB as an archive, and it must fit in disk=
     #[arg(long, value_name = "PATH")]
     files: Option<PathBuf>,
+    /// Leave out of the directory of --files what matches this pattern at any depth, as in .git, '*.o' or data/raw; a
+    /// leading ./ or / matches only at the top, and a trailing / only directories; may be repeated
+    #[arg(long, value_name = "PATTERN", requires = "files", conflicts_with = "stdin")]
+    exclude: Vec<String>,
     /// Set environment variables from a file of NAME=VALUE lines; a quoted value may span lines; may be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
@@ -116,9 +125,14 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
     }
     let line = words.join(" ") + "\n";
     let source = match &run.files {
-        Some(dir) => {
-            let failed = |error| Failure::LocalFile { path: dir.clone(), error };
-            Some(archive(dir).map_err(failed)?)
+        Some(path) => {
+            let is_unpacked = !has("in=") || has("in=files");
+            let files = Files::new(path, &run.exclude, is_unpacked)?;
+            if is_unpacked && let Some(too_large) = files.check(client, &line).await? {
+                print_error(too_large);
+                return Ok(ExitCode::from(EXIT_NEVER_RAN));
+            }
+            Some(files.open()?)
         }
         None if run.stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
         None => None,

@@ -2,7 +2,7 @@
 
 use crate::doctor;
 use crate::settings::{self, data_dir_and_name, load_config};
-use blixard_cli::node_args::{AddArgs, CaCommand, InitArgs, JoinArgs, NodeCommand, RestoreArgs, ServeArgs};
+use blixard_cli::node_args::{AddArgs, CaCommand, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs, ServeArgs};
 use blixard_cli::{ConnectArgs, block_on};
 use blixard_client::view;
 use blixard_cluster::restore::{self, RestoreRequest};
@@ -28,7 +28,7 @@ const KEY_IDS_PER_WRITE: usize = 100;
 pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
     match command {
         NodeCommand::Serve(arguments) => serve(arguments),
-        NodeCommand::CheckConfig(flags) => report(load_config(flags).map(|config| config.print())),
+        NodeCommand::CheckConfig(flags) => report(check_config(flags)),
         NodeCommand::Doctor(arguments) => exit_code(doctor::run(arguments)),
         NodeCommand::Init { name, first } => report(init(&name, &first)),
         NodeCommand::Join(arguments) => exit_code(join(arguments)),
@@ -40,6 +40,12 @@ pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
         NodeCommand::Ca(command) => ca_command(at, command),
         NodeCommand::AddUser(user) => exit_code(block_on(add_user(at, &user))),
     }
+}
+
+fn check_config(flags: NodeFlags) -> Result<String, String> {
+    let config = load_config(flags)?;
+    config.warnings().iter().for_each(warn);
+    Ok(config.print())
 }
 
 fn serve(ServeArgs { flags, accept_loss, join, advertise }: ServeArgs) -> ExitCode {

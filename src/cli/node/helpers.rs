@@ -23,7 +23,10 @@ enum Helper {
     /// Bind the PCI devices of VMs to vfio-pci, early in the host's boot
     HoldDevices,
     /// Fork a shim for each job that the node requests on stdin
-    Shim,
+    Shim {
+        /// The paths that commands may read, each followed by the same without links
+        read_only_paths: Vec<PathBuf>,
+    },
     /// Relay the connections that the node hands over on stdin
     Gateway {
         /// The user to run as
@@ -91,7 +94,7 @@ pub(super) fn run_if_requested() -> Option<ExitCode> {
 fn run(helper: Helper) -> ExitCode {
     match helper {
         Helper::Fence(arguments) => fence::run(&arguments.into()),
-        Helper::Shim => shim::run(),
+        Helper::Shim { read_only_paths } => shim::run(&read_only_paths),
         Helper::Gateway { uid, roots } => {
             exit_code(blixard_gateway::process::main(uid, &roots).map_err(|error| error.to_string()))
         }

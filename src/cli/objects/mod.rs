@@ -7,11 +7,13 @@ pub(crate) mod read;
 mod recover;
 pub(crate) mod write;
 
+use crate::jobs::Results;
 use crate::users;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::kind::Kind;
 use blixard_command::kind::VerbDoc;
+use blixard_command::text::cat;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hostdevs::Inventory;
 use read::{List, Show};
@@ -30,10 +32,18 @@ enum Action {
     List(List),
     Show(Show),
     Inventory(Inventory),
+    Members(Members),
+    Results(Results),
     Create(Create),
     Delete(Delete),
     Recover(Recover),
     Verb(String, Verb),
+}
+
+#[derive(Debug, Clone, Args)]
+struct Members {
+    /// The array's number
+    job: u64,
 }
 
 /// The verb that `delete` writes. A node calls it `remove`.
@@ -55,6 +65,13 @@ pub(super) fn commands(kind: &'static Kind) -> Vec<Command> {
     let mut commands = Vec::from_iter([list, show].into_iter().chain(create));
     if kind.directory == "nodes" {
         commands.push(Inventory::augment_args(Command::new("hostdevs")).about("List a node's USB and PCI devices"));
+    }
+    if kind.directory == "jobs" {
+        commands.push(Members::augment_args(Command::new("members")).about("List an array's members and their states"));
+        commands.push(Results::augment_args(Command::new("results")).about(
+            "Wait for a job, and save the files that it has created or changed, with its output as blixard.out and \
+             blixard.err",
+        ));
     }
     commands.extend(kind.verbs.iter().map(|verb| verb_command(kind, verb)));
     commands
@@ -85,6 +102,8 @@ impl ObjectCommand {
             "list" => Action::List(List::from_arg_matches(matches)?),
             "show" => Action::Show(Show::from_arg_matches(matches)?),
             "hostdevs" => Action::Inventory(Inventory::from_arg_matches(matches)?),
+            "members" => Action::Members(Members::from_arg_matches(matches)?),
+            "results" => Action::Results(Results::from_arg_matches(matches)?),
             "create" => Action::Create(Create::from_arg_matches(matches)?),
             "delete" => Action::Delete(Delete::from_arg_matches(matches)?),
             "recover" => Action::Recover(Recover::from_arg_matches(matches)?),
@@ -104,6 +123,8 @@ impl ObjectCommand {
             Action::List(list) => list.run(client, kind).await?,
             Action::Show(show) => show.run(client, kind).await?,
             Action::Inventory(inventory) => inventory.run(client, kind).await?,
+            Action::Members(members) => cat(client, &[format!("jobs/{}/members", members.job)]).await?,
+            Action::Results(results) => return results.run(client).await,
             Action::Create(create) => create.run(client, kind).await?,
             Action::Delete(delete) => return delete.run(client, kind, delete_verb(kind).unwrap_or_default()).await,
             Action::Recover(recover) => return recover.run(client, kind).await,

@@ -9,6 +9,7 @@
 
 mod attempt_dirs;
 pub mod breaker;
+pub mod input_archive;
 pub mod process;
 pub mod registry;
 mod saved_output;
@@ -30,8 +31,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use tokio_util::sync::CancellationToken;
 
-/// The entry in a run directory that holds the files from the job's working directory. It exists after the job ends,
-/// unless the job left no files.
+/// The entry in a run directory that holds the files from the job's working directory, except for
+/// [unchanged input](input_archive). It exists after the job ends, unless the job left no such files.
 pub const SAVED_FILES: &str = "files";
 
 /// The local files of the image that a VM boots.
@@ -126,6 +127,14 @@ impl AttemptSpec {
         all.extend(self.env.iter().cloned());
         all
     }
+}
+
+/// The limits of an [`AttemptSpec`] that apply from the start of its command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CommandLimits {
+    pub timeout_ms: Option<u64>,
+    pub grace_ms: u64,
+    pub output_bytes_max: u64,
 }
 
 /// An adapter failure. Each message is meant for the user.
@@ -300,6 +309,12 @@ pub trait Attempt: Send + Sync + 'static {
 
     /// Closes the job's input, after any pending `feed` has finished. Idempotent, and succeeds if the job has ended.
     async fn end_input(&self) -> Result<(), AdapterError>;
+
+    /// Starts the job's clock anew, after preparations that are not its command's. The timeout with which the attempt
+    /// was started still applies.
+    async fn start_clock(&self, _limits: CommandLimits) -> Result<(), AdapterError> {
+        Ok(())
+    }
 
     /// Sends SIGTERM to all its processes, and SIGKILL after `grace_ms`. Returns without waiting for the exit. A later
     /// call can shorten the grace period. Succeeds if the job has ended.

@@ -15,7 +15,7 @@ pub mod vm_disks;
 mod vms;
 
 pub use guest_access::{Awake, GuestAccess};
-pub use jobs::LocalJobs;
+pub use jobs::{JobFiles, LocalJobs};
 pub use node::LocalNode;
 pub use port_check::PortCheck;
 pub use vms::LocalVms;

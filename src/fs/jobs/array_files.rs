@@ -1,4 +1,4 @@
-//! `get` of an array: one tar archive, with each member's files in a directory named after its index.
+//! `get` and `results` of an array: one tar archive, with each member's files in a directory named after its index.
 
 use super::array_output::member_gone;
 use super::tar_prefix::{END_OF_ARCHIVE, TarPrefixer};
@@ -16,7 +16,7 @@ pub(super) struct ArrayArchive {
     open: OpenContext,
     array: JobSummary,
     mode: OpenMode,
-    /// Opens a member's `get`.
+    /// Opens the same file of a member.
     open_archive: OpenFn,
     /// The index of the member that is being read.
     index: u32,

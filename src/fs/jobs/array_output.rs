@@ -125,7 +125,7 @@ fn is_at_last_attempt(state: &State, id: JobId) -> bool {
 
 pub(super) fn member_gone(array: JobId, member: JobId) -> Refusal {
     Refusal::not_found(format!(
-        "job {member} of array {array} was not found: it was deleted, or its keep= has passed; read the files of the \
-         other members"
+        "job {member} of array {array} was not found: it was deleted; 'blixard job results {array} DIR' saves the \
+         results of the other members"
     ))
 }

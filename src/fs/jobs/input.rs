@@ -142,10 +142,9 @@ impl Sink for InputSink {
         let open = &self.file.open;
         let job = self.file.job();
         let state = open.server.state();
-        let takes_input = state
-            .jobs
-            .get(job)
-            .is_some_and(|job| job.spec.input != InputMode::None && job.index.is_none() && !job.state.is_final());
+        let takes_input = state.jobs.get(job).is_some_and(|job| {
+            job.spec.input != InputMode::None && job.input_holder() == job.id && !job.state.is_final()
+        });
         if self.writable && takes_input && matches!(end, End::Closed { was_resumed: false }) {
             open.server.submit_on_close(open.principal(), Command::JobInput { job, bytes: Vec::new(), end: true });
         }

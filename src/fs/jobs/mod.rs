@@ -220,6 +220,22 @@ static OBJECT_FILES: &[FileDef] = &[
         help: denied::HELP,
     },
     CALL.numbered(18).and_guests(),
+    FileDef {
+        number: 19,
+        name: "results",
+        content: FileContent::Stream(files::results, None),
+        behaviour: Behaviour::JOB_ARCHIVE,
+        readers: Readers::OWNER.and_ancestors(),
+        help: "like get, with only the files that it has created or changed",
+    },
+    FileDef {
+        number: 20,
+        name: "members",
+        content: FileContent::Live(render::members),
+        behaviour: Behaviour::PLAIN,
+        readers: Readers::USERS,
+        help: "one line per member of an array: its index, state, node and results",
+    },
 ];
 
 static CALL: CallFile = CallFile::immediate(VERBS);
@@ -269,8 +285,9 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "retry",
-        attributes: &["dependents", "version", "id"],
-        help: "run it again after it has ended unsuccessfully; dependents=yes also revives its cancelled dependents",
+        attributes: &["dependents", "lost", "version", "id"],
+        help: "run it again after it has ended unsuccessfully; dependents=yes also revives its cancelled dependents; \
+               lost=yes instead runs what has its results on a lost node",
         action: VerbAction::Command(retry),
     },
     Verb {
@@ -283,7 +300,13 @@ static VERBS: &[Verb] = &[
 
 fn retry(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let with_dependents = attributes.parsed("dependents", yes_no::parse)?.unwrap_or(false);
-    verb(request, attributes, if with_dependents { JobVerb::RetryWithDependents } else { JobVerb::Retry })
+    let only_lost = attributes.parsed("lost", yes_no::parse)?.unwrap_or(false);
+    match (with_dependents, only_lost) {
+        (false, false) => verb(request, attributes, JobVerb::Retry),
+        (true, false) => verb(request, attributes, JobVerb::RetryWithDependents),
+        (false, true) => verb(request, attributes, JobVerb::RetryLost),
+        (true, true) => Err(Refusal::invalid("invalid retry: give dependents=yes or lost=yes, not both")),
+    }
 }
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: JobVerb) -> Result<Command, Refusal> {

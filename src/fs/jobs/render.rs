@@ -1,4 +1,4 @@
-//! Renders a job as text: `status`, `spec`, `result`, `why`, `json` and its row in `list`.
+//! Renders a job as text: `status`, `spec`, `result`, `why`, `members`, `json` and its row in `list`.
 
 use super::killed;
 use crate::access::privacy::Reader;
@@ -8,10 +8,10 @@ use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, owned};
 use blixard_api::view;
 use blixard_engine_adapters::SIMULATED;
-use blixard_engine_state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, State};
+use blixard_engine_state::{Job, JobExit, JobId, JobSpec, JobState, JobStopReason, JobSummary, State};
 use blixard_fs_tree::gone;
 use blixard_risks::{Object, warning_line};
-use blixard_text::{Refusal, attrs::quote, comma_list, duration, kv::KeyValues, size, time::rfc3339};
+use blixard_text::{Refusal, attrs::quote, columns::Table, comma_list, duration, kv::KeyValues, size, time::rfc3339};
 
 /// The job that the request refers to. The core has loaded it if it is evicted and the file is a `Text`.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
@@ -204,7 +204,11 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
             };
             let members =
                 job.array.map(|members| format!("waiting for {} of its {} jobs\n", job.unmet_deps, members.count));
-            after + &time + &runs + &members.unwrap_or_default()
+            let files = match job.awaits_files {
+                true => format!("waiting for its files: jobs/{}/in is still open\n", job.input_holder()),
+                false => String::new(),
+            };
+            files + &after + &time + &runs + &members.unwrap_or_default()
         }
         _ => String::new(),
     })
@@ -244,7 +248,7 @@ fn view_without_spec(state: &State, reader: Reader<'_>, job: &Job) -> view::Job 
         run_of: job.run_of.map(|parent| parent.0),
         run_for: job.run_for_ms.map(rfc3339),
         input: input_view(state, job.id),
-        kept_until: job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
+        kept_until: kept_until_ms(state, job).map(rfc3339),
         version: job.version,
         owner: job.owner.to_string(),
         created: rfc3339(job.created.millis()),
@@ -257,6 +261,15 @@ fn view_without_spec(state: &State, reader: Reader<'_>, job: &Job) -> view::Job 
         exit: exit_view(reader, job),
         warning: own_warning(state, job),
     })
+}
+
+/// Unknown for a member until its array has ended.
+fn kept_until_ms(state: &State, job: &Job) -> Option<u64> {
+    let expiring = match job.array_parent().filter(|_| job.expires_with_array) {
+        Some(array) => state.jobs.summary(array)?,
+        None => job.summary(),
+    };
+    expiring.state.is_final().then(|| expiring.changed.millis().saturating_add(job.spec.keep_ms))
 }
 
 fn input_view(state: &State, job: JobId) -> Option<view::JobInput> {
@@ -279,6 +292,32 @@ fn exit_view(reader: Reader<'_>, job: &Job) -> Option<view::JobExit> {
         err: exit.err_bytes,
         files_lost: owned(message(reader, job, exit.files_lost.as_deref())),
     }))
+}
+
+/// The `members` file. It needs no evicted job's other fields.
+pub(crate) fn members(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let state = request.state;
+    let array = state.jobs.summary(JobId(request.object)).ok_or_else(gone)?;
+    let mut table = Table::new(&["index", "id", "state", "attempt", "node", "results"]);
+    for (index, id) in (0..).map_while(|index| Some((index, array.member(index)?))) {
+        let mut cells = vec![index.to_string(), id.to_string()];
+        match state.jobs.summary(id) {
+            Some(member) => cells.extend(member_cells(state, member)),
+            None => cells.extend(["deleted", "", "", ""].map(str::to_owned)),
+        }
+        table.row(cells);
+    }
+    Ok(table.print())
+}
+
+fn member_cells(state: &State, member: JobSummary) -> [String; 4] {
+    let node = member.node.and_then(|id| state.nodes.get(id)).map_or("", |node| node.name.as_str());
+    let results = match member.has_results() {
+        true if state.has_lost_results(member) => "lost",
+        true => "kept",
+        false => "",
+    };
+    [member.state.to_string(), member.attempt.to_string(), node.to_owned(), results.to_owned()]
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -100,6 +100,7 @@ const JOBS: &[Field] = &[
     field("new", "image").one_of("job-images"),
     field("new", "node").one_of("nodes"),
     field("retry", "dependents").form("yes|no").help("whether to retry the jobs that its failure cancelled too"),
+    field("retry", "lost").form("yes|no").help("whether to run only what has its results on a lost node"),
 ];
 
 const NODES: &[Field] = &[

@@ -44,6 +44,24 @@ pub(super) fn directory_of_plan(write: &Write<'_>) -> Vec<Warning> {
     warnings
 }
 
+/// A drain moves no results.
+pub(super) fn kept_results(write: &Write<'_>) -> Vec<Warning> {
+    let Some((node, NodeVerb::Leave | NodeVerb::Remove | NodeVerb::Forget)) = node_verb(write) else {
+        return Vec::new();
+    };
+    let mut jobs = write.before.jobs.with_results_on(node.id);
+    // `leave` waits for these, and then takes their results along.
+    jobs.extend(write.before.jobs.on_node(node.id).map(|job| job.array_parent().unwrap_or(job.id)));
+    let Some(newest) = jobs.last() else { return Vec::new() };
+    let remedy = if node.is_live() {
+        format!("save them first, as with 'blixard job results {newest} DIR'")
+    } else {
+        format!("run them again, as with 'blixard job retry {newest} lost=yes'")
+    };
+    let jobs = the("job", jobs.iter().rev().map(ToString::to_string).collect());
+    vec![Warning::new(format!("node {} has output and files of {jobs}, which leave with it", node.name), remedy)]
+}
+
 /// Unlike a node that leaves, such a host is out of the admin's hands, or was never wiped.
 pub(super) fn key_on_forgotten_node(write: &Write<'_>) -> Vec<Warning> {
     let Some((node, NodeVerb::Forget)) = node_verb(write) else { return Vec::new() };

@@ -111,6 +111,8 @@ pub static LOSSES: &[Loss] = &[
         "a node that has local disks is forgotten"),
     loss("backups-leave", nodes::directory_of_plan,
         "the node with a plan's directory leaves, or is removed or forgotten"),
+    loss("job-results-leave", nodes::kept_results,
+        "a node that keeps the output and files of jobs leaves, or is removed or forgotten"),
     notice("key-left-on-node", nodes::key_on_forgotten_node,
         "a node that has the cluster key is forgotten"),
     notice("second-voter", nodes::second_voter,

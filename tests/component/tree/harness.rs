@@ -4,6 +4,7 @@ use crate::support::table::{Client, Refused};
 use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::{Console, ConsoleLog};
+use blixard::engine::local::JobFiles;
 use blixard::engine::local::usage::{HostUsageRow, VmUsageRow};
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
@@ -106,8 +107,9 @@ impl LocalJobs for FakeHost {
         Box::pin(std::future::ready(Ok(Some(output))))
     }
 
-    fn job_files(&self, _job: JobId, _attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
-        Ok(None)
+    fn job_files(&self, _job: JobId, _attempt: u64, _which: JobFiles) -> Result<Option<ChunkReader>, Refusal> {
+        let permit = Arc::new(tokio::sync::Semaphore::new(1)).try_acquire_owned().unwrap();
+        Ok(Some(ChunkReader::spawn(permit, |_out| Ok(()))))
     }
 }
 

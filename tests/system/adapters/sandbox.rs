@@ -73,8 +73,9 @@ async fn host_files_and_processes_are_hidden() {
     let secret = fixture.dir().join("secret");
     std::fs::write(&secret, "secret").unwrap();
     let job = fixture.spec("true");
-    let paths =
-        ["/root", "/home", "/etc/shadow", "/var/lib", "/sys", "/n", "/boot", "/mnt", "/srv", "/etc/ssl/private"];
+    let private = ["/root", "/home", "/var/lib/dpkg", "/sys", "/n", "/boot", "/mnt", "/srv", "/opt"];
+    let credentials = ["/etc/shadow", "/etc/ssl/private", "/etc/ssh", "/etc/apt", "/etc/environment"];
+    let paths = [&private[..], &credentials].concat();
     let fixture_paths = [secret.as_path(), fixture.dir(), job.run_dir.as_path()];
     for path in paths.iter().map(std::path::Path::new).chain(fixture_paths) {
         let out = fixture.stdout_of(&format!("ls -d {} 2>&1; echo", path.display())).await;
@@ -82,7 +83,7 @@ async fn host_files_and_processes_are_hidden() {
     }
     assert_eq!(
         fixture
-            .stdout_of("ls /; ls /dev; ls -A /run /var /home 2>/dev/null; true")
+            .stdout_of("ls /; ls /dev; ls -A /run /home 2>/dev/null; true")
             .await
             .split_whitespace()
             .collect::<Vec<_>>(),
@@ -94,7 +95,7 @@ async fn host_files_and_processes_are_hidden() {
                 programs.iter().filter(|p| std::path::Path::new("/").join(p).exists()).map(|p| (*p).to_owned()),
             );
             root.sort();
-            let rest = "fd full null random shm stderr stdin stdout urandom zero /run: /var: tmp";
+            let rest = "fd full null random shm stderr stdin stdout urandom zero /run:";
             [root, rest.split_whitespace().map(str::to_owned).collect()].concat()
         }
     );
@@ -108,6 +109,16 @@ async fn host_files_and_processes_are_hidden() {
     // The two processes of the pipeline may not have started yet, or may have exited.
     assert!((2..=5).contains(&count.parse::<u32>().unwrap()) && rest.starts_with("blixard\n"), "{seen}");
     assert_eq!(seen.matches("Permission denied").count(), 2, "{seen}");
+}
+
+#[tokio::test]
+async fn job_reads_the_configuration_that_programs_need() {
+    let Some(fixture) = Fixture::new() else { return };
+    // A link, a file, and a file in a directory that is not passed on as a whole.
+    for path in ["/etc/os-release", "/etc/debian_version", "/etc/ssl/openssl.cnf"] {
+        let on_host = std::fs::read_to_string(path).unwrap_or_default();
+        assert_eq!(fixture.stdout_of(&format!("cat {path}; ! test -w {path}")).await, on_host, "{path}");
+    }
 }
 
 /// No probe may change the host, even if it runs there as root because the sandbox is broken.

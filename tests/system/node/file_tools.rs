@@ -119,6 +119,11 @@ other=$(blixard new vms image=tiny memory=64M disk=8M)
 cp vms/$vm/disk vms/$other/disk
 until_true "grep -q 'disk-write done' vms/$other/status"
 cmp vms/$other/disk $T/disk
+# qemu-img first writes an image of size 0, which must not replace the disk.
+fails qemu-img convert -O qcow2 $T/disk vms/$other/disk
+grep 'its virtual size is 0' err
+cat vms/$other/wait
+cmp vms/$other/disk $T/disk
 "#,
     );
 }

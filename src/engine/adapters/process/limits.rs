@@ -20,8 +20,8 @@ pub const ONE_ARGUMENT_BYTES_MAX: usize = 131_071;
 
 /// The size of the job's root file system without its mounts. It holds a few small files in /etc.
 pub(super) const ROOT_BYTES: u64 = 1 << 20;
-/// Inodes in the job's root file system.
-pub(super) const ROOT_FILES: u64 = 256;
+/// Inodes in the job's root file system: enough for the parents of all configured paths.
+pub(super) const ROOT_FILES: u64 = 4_096;
 /// Concurrent connections to a shim.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Connections that wait for output. The rest stay available for input, cancellation and queries.

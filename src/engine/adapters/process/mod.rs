@@ -11,9 +11,13 @@ mod sandbox;
 pub mod shim;
 
 pub(super) use plan::VmProcessSpec;
+pub use sandbox::host_paths::ReadOnlyPath;
+pub use shim::files::check_free_space;
 pub(super) use shim::vm_exit::VmExitReport;
 
-use super::{Adapter, AdapterError, Attempt, AttemptOutcome, AttemptSpec, JobOutput, OutputStream, daemon_run_id};
+use super::{
+    Adapter, AdapterError, Attempt, AttemptOutcome, AttemptSpec, CommandLimits, JobOutput, OutputStream, daemon_run_id,
+};
 use async_trait::async_trait;
 use blixard_engine_host::process::boot_id;
 use blixard_engine_host::{CgroupLimits, CgroupTree, job_uid};
@@ -78,6 +82,12 @@ impl ProcessAdapter {
         let groups = Arc::new(detect_cgroups(tag).map_err(AdapterError::Unavailable)?);
         let (zygote, dir) = (Arc::new(Zygote::new(program)), dir.to_owned());
         Ok(ProcessAdapter { zygote, dir, probes: AtomicU64::new(0), probe_passed: OnceCell::new(), groups })
+    }
+
+    /// Lets sandboxed commands read these paths of the host too.
+    #[must_use]
+    pub fn with_read_only_paths(self, paths: Vec<ReadOnlyPath>) -> ProcessAdapter {
+        ProcessAdapter { zygote: Arc::new(self.zygote.with_read_only_paths(paths)), ..self }
     }
 
     /// The most host memory that the job can use. It includes the working directory, which is a tmpfs.
@@ -177,9 +187,9 @@ impl ProcessAdapter {
     ) -> Result<(), AdapterError> {
         std::fs::rename(from, &spec.run_dir).map_err(|error| run_dir_error(from, error))?;
         let plan = plan::read::<ShimPlan>(&spec.run_dir, PLAN).map_err(|error| run_dir_error(&spec.run_dir, error))?;
-        let result = ProcessAttempt::new(&spec.run_dir, plan.ok_or(AdapterError::Ended)?, self.groups.clone())
-            .start_timeout(spec)
-            .await;
+        let attempt = ProcessAttempt::new(&spec.run_dir, plan.ok_or(AdapterError::Ended)?, self.groups.clone());
+        let AttemptSpec { timeout_ms, grace_ms, output_bytes_max, .. } = *spec;
+        let result = attempt.start_clock(CommandLimits { timeout_ms, grace_ms, output_bytes_max }).await;
         drop(held);
         result
     }

@@ -23,8 +23,8 @@ pub(super) async fn fetch(guest: &GuestClient, job: &GuestCommandSpec) -> Result
         GuestCommandSpec { argv: to_argv(&["tar", "-c", "."]), has_stdin: false, env: Vec::new(), ..job.clone() };
     let running = guest.start(&request).await.map_err(|error| failure(error.to_string()))?;
     // The files belong to the job's user here, whoever owns them in the guest.
-    let mut tar =
-        spawn_tar(&["-x", "-C", GUEST_WORK_DIR, "--no-same-owner"]).map_err(|error| failure(error.to_string()))?;
+    let mut tar = spawn_tar(&["-x", "-C", GUEST_WORK_DIR, "--no-same-owner", "--same-permissions"])
+        .map_err(|error| failure(error.to_string()))?;
     let bytes_max = job.disk_bytes.unwrap_or(u64::MAX).saturating_add(HEADERS_BYTES_MAX);
     // Read all streams concurrently: either tar blocks if its stderr is not drained.
     let transfer = async { tokio::try_join!(unpack(&running, tar.stdin.take(), bytes_max), guest_stderr(&running)) };

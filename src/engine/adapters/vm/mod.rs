@@ -20,7 +20,9 @@ pub use pool::PoolAdapter;
 pub use shared::SharedVmAdapter;
 
 use super::process::{ProcessAdapter, VmProcessSpec};
-use super::{Adapter, AdapterError, Attempt, AttemptExit, AttemptSpec, JobBootImage, JobOutput, OutputStream};
+use super::{
+    Adapter, AdapterError, Attempt, AttemptExit, AttemptSpec, CommandLimits, JobBootImage, JobOutput, OutputStream,
+};
 use async_trait::async_trait;
 use blixard_engine_host::cgroups::mapping_overhead_bytes;
 use blixard_engine_host::command;
@@ -248,6 +250,10 @@ impl Attempt for VmAttempt {
 
     async fn end_input(&self) -> Result<(), AdapterError> {
         self.attempt.end_input().await
+    }
+
+    async fn start_clock(&self, limits: CommandLimits) -> Result<(), AdapterError> {
+        self.attempt.start_clock(limits).await
     }
 
     async fn cancel(&self, grace_ms: u64) -> Result<(), AdapterError> {

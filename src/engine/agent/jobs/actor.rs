@@ -2,7 +2,8 @@
 //! removes obsolete attempts. It can be interrupted at any point and restarted.
 
 use super::egress::{Admission, save_denied};
-use super::feed::{Feed, FeedError};
+use super::feed::{feed, initial_timeout_ms};
+use super::input::FeedError;
 use super::{JobsShared, RunningGuard, environment};
 use blixard_engine_adapters::JobEgress;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
@@ -242,7 +243,7 @@ impl JobActor {
             memory_bytes: spec.memory_bytes,
             disk_bytes: spec.disk_bytes,
             network: spec.network,
-            timeout_ms: spec.timeout_ms,
+            timeout_ms: initial_timeout_ms(spec),
             grace_ms: spec.grace_ms,
             output_bytes_max: spec.output_bytes,
             input: spec.input != InputMode::None,
@@ -343,14 +344,12 @@ impl JobActor {
 
     /// Feeds the job's input to the attempt. If the input is at fault, kills the attempt and keeps the report for that.
     async fn feed(&self, attempt: &dyn Attempt, job: &Job, failure: &OnceLock<JobReport>) -> Result<(), String> {
-        let JobsShared { engine, input_store, sandbox_ids, .. } = &*self.shared;
-        let feed = Feed { engine, store: input_store.as_deref(), sandbox_ids: *sandbox_ids, job, attempt };
         let kill = |message, may_retry| {
             failure.get_or_init(|| JobReport::Refused { message, may_retry });
             // The input stays open, so that the job does not take a part of it for the whole.
             attempt.cancel(0)
         };
-        let fed = match feed.run().await {
+        let fed = match feed(&self.shared, job, attempt).await {
             Ok(()) | Err(FeedError::Obsolete) => Ok(()),
             Err(FeedError::Adapter(error)) => Err(error),
             Err(FeedError::Invalid(message)) => kill(message, false).await,

@@ -121,7 +121,7 @@ fn unpacking_script(spec: &JobSpec, run: &str) -> String {
     // tar's own message about a full directory does not name the attribute that sets its size.
     let mut hint = "blixard: cannot unpack the files, so the command did not run".to_owned();
     if spec.vm.is_none() {
-        hint += &format!("; if there was no space, raise disk={}", size::print(spec.disk_bytes));
+        hint += &format!("; if tar lacked space or refused a sparse file, raise disk={}", size::print(spec.disk_bytes));
     }
     format!("tar -xof - || {{ code=$?; echo '{hint}' >&2; exit $code; }}; {run} </dev/null")
 }

@@ -7,6 +7,8 @@ mod egress;
 mod environment;
 mod feed;
 mod files;
+mod input;
+mod staging;
 mod timer;
 
 use super::images::KernelImages;
@@ -14,16 +16,17 @@ use super::{AgentError, AgentOptions};
 use crate::gateway::Gateway;
 use crate::record::VmRecords;
 use actor::{JobActor, PassOutcome, remove_attempts};
+use blixard_engine::local::JobFiles;
 use blixard_engine::{ChunkReader, Engine};
 use blixard_engine_adapters::registry::AdapterAvailability;
 use blixard_engine_adapters::vm::reader::ReaderVm;
-use blixard_engine_adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
+use blixard_engine_adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream};
 use blixard_engine_hypervisor::qemu::EXEC_SLOTS;
 use blixard_engine_services::images::ImageVerifier;
 use blixard_engine_services::inputs::InputStore;
 use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{
-    Command, JOBS_PER_VM_MAX, JobId, JobReport, JobState, JobSummary, NodeId, Principal, State, VmId,
+    Command, InputMode, JOBS_PER_VM_MAX, JobId, JobReport, JobState, JobSummary, NodeId, Principal, State, VmId,
 };
 use blixard_text::{Code, Refusal};
 use blixard_util::backoff::Backoff;
@@ -84,6 +87,7 @@ struct JobsShared {
     supervisor: WeakSupervisor,
     /// Limits the number of concurrent archive readers.
     archive_slots: Arc<Semaphore>,
+    staged_inputs: staging::StagedInputs,
     /// The jobs that have an actor, each with its wakeup.
     actors: Mutex<HashMap<JobId, Arc<Notify>>>,
     actors_created: AtomicU64,
@@ -196,6 +200,7 @@ impl JobRunner {
             vm_records,
             supervisor: supervisor.downgrade(),
             archive_slots: Arc::new(Semaphore::new(files::ARCHIVES_MAX)),
+            staged_inputs: staging::StagedInputs::default(),
             actors: Mutex::default(),
             actors_created: AtomicU64::new(0),
             running: watch::Sender::default(),
@@ -267,13 +272,23 @@ impl JobRunner {
     }
 
     /// Streams an archive of an attempt's working directory, or returns `None` if this node does not have it.
-    pub(super) fn files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
+    pub(super) fn files(&self, job: JobId, attempt: u64, which: JobFiles) -> Result<Option<ChunkReader>, Refusal> {
         let Some(run_dir) = self.0.adapters.run_dir(job.0, attempt) else { return Ok(None) };
+        let had_files = self.0.engine.state().jobs.get(job).is_some_and(|job| job.spec.input == InputMode::Files);
+        if which == JobFiles::Results && had_files && files::was_saved_whole(&run_dir) {
+            return Err(Refusal::new(
+                Code::Unsupported,
+                format!(
+                    "not supported: job {job} ran before every node was upgraded, so its results cannot be told from \
+                     its input; 'blixard cat jobs/{job}/get' has both"
+                ),
+            ));
+        }
         let slot = self.0.archive_slots.clone().try_acquire_owned().map_err(|_full| {
             let limit = files::ARCHIVES_MAX;
             Refusal::again(format!("interrupted: {limit} archives are already being read from this node; try again"))
         })?;
-        Ok(Some(ChunkReader::spawn(slot, move |out| files::pack(&run_dir.join(SAVED_FILES), out))))
+        Ok(Some(ChunkReader::spawn(slot, move |out| files::pack(&run_dir, which, out))))
     }
 
     pub(super) async fn start_reader(&self, disks: usize) -> Result<ReaderVm, Refusal> {

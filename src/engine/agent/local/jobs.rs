@@ -2,7 +2,7 @@
 
 use crate::Agent;
 use blixard_engine::ChunkReader;
-use blixard_engine::local::LocalJobs;
+use blixard_engine::local::{JobFiles, LocalJobs};
 use blixard_engine_adapters::vm::reader::ReaderVm;
 use blixard_engine_adapters::{JobOutput, OutputStream};
 use blixard_engine_state::JobId;
@@ -20,8 +20,8 @@ impl LocalJobs for Agent {
         Box::pin(async move { jobs.output(job, attempt, stream).await })
     }
 
-    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
-        self.0.jobs.files(job, attempt)
+    fn job_files(&self, job: JobId, attempt: u64, which: JobFiles) -> Result<Option<ChunkReader>, Refusal> {
+        self.0.jobs.files(job, attempt, which)
     }
 
     fn job_started(&self, job: JobId, attempt: u64) -> BoxFuture<'static, ()> {

@@ -87,12 +87,14 @@ pub fn backing_name(path: &Path) -> Option<String> {
 /// Checks the header of an upload that will replace a disk of this size. `None` stands for a file that is not qcow2.
 ///
 /// # Errors
-/// EINVAL: it is not qcow2, needs other files, or is too large.
+/// EINVAL: it is not qcow2, needs other files, or is empty or too large.
 pub fn check_upload_header(header: Option<Header>, disk_bytes: u64) -> Result<(), Refusal> {
     let problem = match header {
         None => "it is not a qcow2 file".to_owned(),
         Some(header) if header.has_backing_file => "it names a backing file".to_owned(),
         Some(header) if header.has_data_file => "it names an external data file".to_owned(),
+        // qemu-img writes such a header and closes the file, before it opens it again for the data.
+        Some(header) if header.virtual_bytes == 0 => "its virtual size is 0, as when qemu-img writes here".to_owned(),
         Some(header) if header.virtual_bytes > disk_bytes => {
             let (has, allowed) = (size::print(header.virtual_bytes), size::print(disk_bytes));
             return Err(Refusal::invalid(format!(
@@ -101,5 +103,7 @@ pub fn check_upload_header(header: Option<Header>, disk_bytes: u64) -> Result<()
         }
         Some(_) => return Ok(()),
     };
-    Err(Refusal::invalid(format!("invalid disk: {problem}; convert it with qemu-img convert -O qcow2")))
+    Err(Refusal::invalid(format!(
+        "invalid disk: {problem}; convert it with qemu-img convert -O qcow2 to a file of your own, and copy that here"
+    )))
 }

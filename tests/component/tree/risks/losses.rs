@@ -319,6 +319,11 @@ const CLUSTER: &[Example] = &[
         "nodes/beta leave",
         "nodes/beta drain",
     ]),
+    example("job-results-leave", "save them first, as with 'blixard job results 1 DIR'", [
+        "jobs/new cmd=true in=none; ! exit 0; ! join beta voter; ! join gamma voter",
+        "nodes/alpha leave",
+        "nodes/beta leave",
+    ]),
     example("key-left-on-node", "cluster key rotate", [
         "! secret pw ann; ! join beta learner",
         "! key beta; ! lose beta; nodes/beta forget",

@@ -83,6 +83,11 @@ fn a_drain_is_awaited_and_a_lost_node_is_shown() {
 }
 
 #[test]
+fn a_sweep_is_gathered_twice_and_without_one_of_its_nodes() {
+    run(local, 3, "sweep");
+}
+
+#[test]
 fn users_have_their_own_tokens_and_see_only_their_share() {
     run(local, 1, "accounts");
 }

@@ -118,7 +118,7 @@ fn files_are_a_directory_or_a_plain_or_compressed_archive() {
         assert_eq!(run(files), (0, sum.clone()), "{files}");
     }
     let (code, output) = shell(&node, dir.path(), "blixard run 'echo started' disk=1M --files $D/src -f");
-    assert!(code == 2 && output.contains("raise disk=1M") && !output.contains("started"), "{code}: {output}");
+    assert!(code == 125 && output.contains("disk=1M") && !output.contains("started"), "{code}: {output}");
     let id = new_job(&node, "cmd='sha256sum < data' in=files");
     assert_eq!(shell(&node, dir.path(), &format!("tar -C $D/src -cz . > jobs/{id}/in")).0, 0);
     assert_eq!((final_state(&node, id), job_stdout(&node, id)), ("succeeded".to_owned(), sum.clone()));
@@ -131,8 +131,8 @@ fn files_are_a_directory_or_a_plain_or_compressed_archive() {
         ("printf 'PK\\3\\4 and so on'", "in zip format"),
     ];
     for (make, reason) in bad_archives {
-        assert_eq!(shell(&node, dir.path(), &format!("cd $D; {make} > bad")).0, 0);
-        let (code, output) = run("bad");
+        assert_eq!(shell(&node, dir.path(), &format!("cd $D; {make} > bad.tar")).0, 0);
+        let (code, output) = run("bad.tar");
         assert!(code == 125 && output.contains(reason) && !output.contains(&sum), "{make}: {code}: {output}");
     }
     delete_jobs_and_assert_clean(&node);

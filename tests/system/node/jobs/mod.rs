@@ -4,10 +4,13 @@ mod crash_stress;
 mod daemon_crash;
 mod doc_examples;
 mod guest;
+mod host_paths;
 mod large_input;
 mod power_cut;
+mod results;
 mod sandbox;
 mod secrets;
+mod sent_files;
 
 use super::fixture::Node;
 use super::transcripts::run_transcript;

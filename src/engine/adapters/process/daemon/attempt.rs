@@ -7,7 +7,7 @@ use crate::process::plan;
 use crate::process::plan::{EXIT, FAULT, FILES_NEW, SHIM, ShimIdentity, ShimPlan};
 use crate::process::shim::client::{ShimClient, run_dir_error};
 use crate::process::shim::protocol::{FEED_BYTES_MAX, ShimReply, ShimRequest};
-use crate::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec};
+use crate::{AdapterError, Attempt, AttemptExit, AttemptOutcome, CommandLimits};
 use async_trait::async_trait;
 use blixard_engine_host::process::{Process, boot_id};
 use blixard_engine_host::{CgroupTree, HostProcesses, Processes};
@@ -162,17 +162,6 @@ impl ProcessAttempt {
         run_dir_error(&self.run_dir, format!("unexpected reply from the job's shim: '{reply}'"))
     }
 
-    /// Starts the job's timeout, with the limits of this spec. Fails if the shim has exited.
-    pub(crate) async fn start_timeout(&self, spec: &AttemptSpec) -> Result<(), AdapterError> {
-        let (grace_ms, output_bytes_max) = (spec.grace_ms, spec.output_bytes_max);
-        let request = ShimRequest::Begin { timeout_ms: spec.timeout_ms.unwrap_or(0), grace_ms, output_bytes_max };
-        match self.send_request(request).await? {
-            Some(ShimReply::Done) => Ok(()),
-            Some(other) => Err(self.unexpected_reply(other)),
-            None => Err(AdapterError::Ended),
-        }
-    }
-
     /// Sends one chunk of input and returns the total number of bytes accepted.
     async fn feed_chunk(&self, link: &mut Option<ShimClient>, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError> {
         // Take the connection out while in use, so that a dropped call cannot leave its reply for the next one.
@@ -286,6 +275,16 @@ impl Attempt for ProcessAttempt {
             // A job that has ended needs no EOF.
             Some(ShimReply::Taken(_)) | None => Ok(()),
             Some(other) => Err(self.unexpected_reply(other)),
+        }
+    }
+
+    async fn start_clock(&self, limits: CommandLimits) -> Result<(), AdapterError> {
+        let CommandLimits { timeout_ms, grace_ms, output_bytes_max } = limits;
+        let request = ShimRequest::Begin { timeout_ms: timeout_ms.unwrap_or(0), grace_ms, output_bytes_max };
+        match self.send_request(request).await? {
+            Some(ShimReply::Done) => Ok(()),
+            Some(other) => Err(self.unexpected_reply(other)),
+            None => Err(AdapterError::Ended),
         }
     }
 

@@ -5,6 +5,7 @@
 pub(super) mod cgroup;
 pub(super) mod exec;
 pub(super) mod fork;
+pub(super) mod host_paths;
 mod loop_device;
 mod network;
 pub(super) mod prebuilt;
@@ -62,7 +63,7 @@ pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> 
         }
         (machine, _) => {
             unshare(private_namespaces).map_err(with_context("new namespaces"))?;
-            rootfs::build(machine.as_ref())?;
+            rootfs::build(machine.as_ref(), &prebuilt.read_only_paths)?;
         }
     }
     rustix::system::sethostname(host_name(plan).as_bytes()).map_err(with_context("the host name"))?;

@@ -8,6 +8,7 @@
 //! traffic, which shows in the counters of the only device.
 
 use super::fork::{Forked, SingleThreaded, fork};
+use super::host_paths::ReadOnlyPath;
 use super::network;
 use super::rootfs;
 use super::rootfs::{RootVersion, current_version};
@@ -32,6 +33,8 @@ pub(crate) struct Prebuilt {
     /// The host's /proc, which is not reachable from the new root.
     pub(crate) proc: Rc<File>,
     pub(crate) filter: Rc<SyscallFilter>,
+    /// For a shim that builds its own root.
+    pub(crate) read_only_paths: Rc<[ReadOnlyPath]>,
 }
 
 /// The zygote's cache of namespaces.
@@ -44,6 +47,7 @@ pub(crate) struct NamespaceCache {
     in_use: HashMap<Pid, OwnedFd>,
     proc: Rc<File>,
     filter: Rc<SyscallFilter>,
+    read_only_paths: Rc<[ReadOnlyPath]>,
 }
 
 /// The zygote's original root and namespaces, to return to.
@@ -56,7 +60,7 @@ struct HostNamespaces {
 }
 
 impl NamespaceCache {
-    pub(crate) fn new() -> io::Result<NamespaceCache> {
+    pub(crate) fn new(read_only_paths: Rc<[ReadOnlyPath]>) -> io::Result<NamespaceCache> {
         let pid_namespace = File::open("/proc/self/ns/pid")?;
         let host = HostNamespaces {
             root: plan::open("/".as_ref())?,
@@ -65,7 +69,15 @@ impl NamespaceCache {
             pid_namespace,
         };
         let (proc, filter) = (Rc::new(plan::open("/proc".as_ref())?), Rc::new(SyscallFilter::new()?));
-        Ok(NamespaceCache { host, root: None, networks: Vec::new(), in_use: HashMap::new(), proc, filter })
+        Ok(NamespaceCache {
+            host,
+            root: None,
+            networks: Vec::new(),
+            in_use: HashMap::new(),
+            proc,
+            filter,
+            read_only_paths,
+        })
     }
 
     /// The resources for the next job. Fails only if this process cannot return to its original namespaces.
@@ -74,12 +86,13 @@ impl NamespaceCache {
             None if self.in_use.len() < NETWORKS_MAX => self.host.make_network()?.ok(),
             network => network,
         };
-        let version = current_version();
+        let version = current_version(&self.read_only_paths);
         if self.root.as_ref().is_none_or(|(_, cached_version)| *cached_version != version) {
-            self.root = self.host.make_root()?.ok().map(|root| (Rc::new(root), version));
+            self.root = self.host.make_root(&self.read_only_paths)?.ok().map(|root| (Rc::new(root), version));
         }
         let root = self.root.as_ref().map(|(root, _)| root.clone());
-        Ok(Prebuilt { root, network, proc: self.proc.clone(), filter: self.filter.clone() })
+        let read_only_paths = self.read_only_paths.clone();
+        Ok(Prebuilt { root, network, proc: self.proc.clone(), filter: self.filter.clone(), read_only_paths })
     }
 
     /// Forks a child that is PID 1 of a new PID namespace. The inner error is a failed fork. The outer error means that
@@ -125,11 +138,11 @@ impl NamespaceCache {
 }
 
 impl HostNamespaces {
-    fn make_root(&self) -> io::Result<io::Result<OwnedFd>> {
+    fn make_root(&self, read_only_paths: &[ReadOnlyPath]) -> io::Result<io::Result<OwnedFd>> {
         let created = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from).and_then(|()| {
             // Open the new namespace first: /proc is not reachable once the root is built.
             let created = open_mount_namespace()?;
-            rootfs::build(None).map(|()| OwnedFd::from(created))
+            rootfs::build(None, read_only_paths).map(|()| OwnedFd::from(created))
         });
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
         // setns moved us to the namespace's root, which may differ from this process's original root.

@@ -4,6 +4,7 @@
 //! mounted on top. A job in a VM needs more files and builds its own. No unmounting is needed: the kernel removes the
 //! mounts with the namespace.
 
+use super::host_paths::{self, ReadOnlyPath};
 use super::loop_device;
 use crate::process::limits;
 use crate::process::plan::VmProcessSpec;
@@ -21,12 +22,8 @@ use std::path::{Path, PathBuf};
 
 /// Entries of the host's root that are mounted read-only, or recreated if they are symbolic links.
 const PROGRAMS: &[&str] = &["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32"];
-/// Entries of /etc that are mounted read-only if they exist. They contain no secrets.
-const ETC_MOUNTED: &[&str] = &["ld.so.cache", "alternatives", "ssl/certs", "ca-certificates"];
 /// Files that are copied from /etc if they exist.
 const ETC_COPIED: &[&str] = &["nsswitch.conf", "protocols", "services", "host.conf", "gai.conf", "timezone"];
-/// The time zone, which is passed on if it is a symbolic link.
-const LOCALTIME: &str = "/etc/localtime";
 /// The per-job files of /etc. They are links into the directory below, which is empty in the template.
 const ETC_PER_JOB: &[&str] = &["passwd", "group", "hostname", "hosts", "resolv.conf"];
 pub(super) const JOB_ETC_DIR: &str = "/etc/job";
@@ -45,14 +42,16 @@ const BUILD_DIR: &str = "/sys";
 pub(super) const BASE_MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
 /// Builds the root and pivots into it. This process must already have its own mount namespace.
-pub(crate) fn build(machine: Option<&VmProcessSpec>) -> io::Result<()> {
+pub(crate) fn build(machine: Option<&VmProcessSpec>, configured: &[ReadOnlyPath]) -> io::Result<()> {
     begin(limits::ROOT_BYTES)?;
     add_programs()?;
     add_skeleton()?;
-    add_etc()?;
+    copy_etc_files()?;
+    host_paths::add_basic().map_err(io::Error::other)?;
     bind_devices()?;
-    if let Some(machine) = machine {
-        add_image(machine)?;
+    match machine {
+        Some(machine) => add_image(machine)?,
+        None => host_paths::add_for_commands(configured).map_err(io::Error::other)?,
     }
     pivot()
 }
@@ -106,9 +105,9 @@ pub(crate) type RootVersion = Vec<Option<[i64; 4]>>;
 
 /// A fingerprint of the host files whose changes would not show through in a built root. A mounted or linked entry can
 /// be replaced only by changing its parent directory.
-pub(super) fn current_version() -> RootVersion {
-    let dirs = ["/", "/etc", "/etc/ssl"].map(PathBuf::from);
-    let found = dirs.into_iter().chain(ETC_COPIED.iter().map(|name| etc_path(name))).map(std::fs::metadata);
+pub(super) fn current_version(configured: &[ReadOnlyPath]) -> RootVersion {
+    let dirs = std::iter::once(Path::new("/")).chain(host_paths::parents(configured)).map(Path::to_owned);
+    let found = dirs.chain(ETC_COPIED.iter().map(|name| etc_path(name))).map(std::fs::metadata);
     let version =
         |found: Metadata| [found.dev().cast_signed(), found.ino().cast_signed(), found.ctime(), found.ctime_nsec()];
     found.map(|found| found.ok().map(version)).collect()
@@ -178,28 +177,11 @@ fn add_programs() -> io::Result<()> {
     Ok(())
 }
 
-fn add_etc() -> io::Result<()> {
-    make_dir("etc/ssl")?;
-    for name in ETC_MOUNTED {
-        let host = etc_path(name);
-        let Ok(found) = std::fs::symlink_metadata(&host) else { continue };
-        let at = format!("etc/{name}");
-        if found.is_dir() {
-            make_dir(&at)?;
-        } else if found.is_file() {
-            write(&at, b"")?;
-        } else {
-            continue;
-        }
-        bind_read_only(&host, &at)?;
-    }
+fn copy_etc_files() -> io::Result<()> {
     for name in ETC_COPIED {
         if let Some(text) = read_small_file(&etc_path(name)) {
             write(&format!("etc/{name}"), &text)?;
         }
-    }
-    if let Ok(target) = std::fs::read_link(LOCALTIME) {
-        symlink(target, "etc/localtime").map_err(with_context("etc/localtime"))?;
     }
     Ok(())
 }

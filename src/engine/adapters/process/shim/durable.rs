@@ -1,5 +1,6 @@
 //! Makes a job's output and files durable before its outcome is reported. A job that leaves none pays for no sync.
 
+use crate::input_archive::UNCHANGED;
 use crate::{OutputStream, SAVED_FILES};
 use rustix::fs::{Dir, Mode, OFlags, fsync, openat, syncfs};
 use rustix::io::{Errno, Result};
@@ -11,7 +12,7 @@ const SEPARATE_SYNCS_MAX: usize = 256;
 
 pub(super) fn sync_results(run_dir: BorrowedFd<'_>) -> Result<()> {
     let mut files = Vec::new();
-    for name in [OutputStream::Out.name(), OutputStream::Err.name(), SAVED_FILES] {
+    for name in [OutputStream::Out.name(), OutputStream::Err.name(), SAVED_FILES, UNCHANGED] {
         collect(run_dir, name, &mut files)?;
     }
     match files.len() {

@@ -297,7 +297,10 @@ impl ShimLoop {
             ShimRequest::Begin { timeout_ms, grace_ms, output_bytes_max } => {
                 self.clock_started_ms = Some(plan::now_ms());
                 self.outputs.iter_mut().for_each(|stream| stream.output.set_limit(output_bytes_max));
-                self.deadlines.timeout = (timeout_ms > 0).then(|| (deadline_ns(timeout_ms), grace_ms));
+                if timeout_ms > 0 {
+                    let running_ns = self.deadlines.timeout.map_or(u64::MAX, |(at_ns, _)| at_ns);
+                    self.deadlines.timeout = Some((deadline_ns(timeout_ms).min(running_ns), grace_ms));
+                }
                 self.deadlines.arm()?;
                 self.connections
                     .iter_mut()

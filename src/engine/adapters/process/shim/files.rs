@@ -1,14 +1,14 @@
 //! Copies a job's files out of its working directory after all its processes have exited.
 //!
 //! The files are untrusted. Symbolic links are not followed, only regular files, directories and links are copied, only
-//! permission bits are kept, and the depth is limited. Sparse files stay sparse.
+//! permission bits and times are kept, and the depth is limited. Sparse files stay sparse.
 
 use crate::process::limits;
 use rustix::fs::{
     AtFlags, Dir, FileType, Mode, OFlags, RawMode, Stat, chownat, fchmod, fstat, fstatvfs, ftruncate, linkat, mkdirat,
     openat, readlinkat, seek, statat, symlinkat,
 };
-use rustix::fs::{SeekFrom, sendfile};
+use rustix::fs::{SeekFrom, Timespec, Timestamps, futimens, sendfile, utimensat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
 use std::collections::HashMap;
@@ -43,7 +43,7 @@ pub(super) fn is_dots(name: &CStr) -> bool {
 }
 
 /// Checks that the file system has `bytes` free in addition to the host's reserve of space and inodes.
-pub(super) fn check_free_space(fd: impl AsFd, bytes: u64) -> io::Result<()> {
+pub fn check_free_space(fd: impl AsFd, bytes: u64) -> io::Result<()> {
     let disk = fstatvfs(fd)?;
     let reserve = limits::RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 2);
     // Some file systems have no inode limit and report 0.
@@ -117,7 +117,8 @@ impl TreeCopy<'_> {
             FileType::Symlink => {
                 symlinkat(readlinkat(from, name, Vec::new())?, into, name)?;
                 let (owner, group) = self.owner();
-                Ok(chownat(into, name, owner, group, AtFlags::SYMLINK_NOFOLLOW)?)
+                chownat(into, name, owner, group, AtFlags::SYMLINK_NOFOLLOW)?;
+                Ok(utimensat(into, name, &times_of(&stat), AtFlags::SYMLINK_NOFOLLOW)?)
             }
             FileType::Directory if depth >= limits::FILES_DEPTH_MAX => {
                 Err(io::Error::other(format!("directories are nested more than {} deep", limits::FILES_DEPTH_MAX)))
@@ -128,7 +129,7 @@ impl TreeCopy<'_> {
                 mkdirat(into, name, Mode::RWXU)?;
                 let copy = openat(into, name, flags, Mode::empty())?;
                 self.copy_dir(inner.as_fd(), copy.as_fd(), path, depth + 1);
-                self.set_owner_and_mode(&copy, &stat)
+                self.set_attributes(&copy, &stat)
             }
             _ => Err(io::Error::other("not a regular file, directory or link")),
         }
@@ -160,20 +161,27 @@ impl TreeCopy<'_> {
             }
             at = end;
         }
-        self.set_owner_and_mode(&copy, stat)
+        self.set_attributes(&copy, stat)
     }
 
     fn owner(&self) -> (Option<Uid>, Option<Gid>) {
         (Some(Uid::from_raw(self.owner)), Some(Gid::from_raw(self.owner)))
     }
 
-    fn set_owner_and_mode(&self, copy: &OwnedFd, stat: &Stat) -> io::Result<()> {
+    fn set_attributes(&self, copy: &OwnedFd, stat: &Stat) -> io::Result<()> {
         let (owner, group) = self.owner();
         rustix::fs::fchown(copy, owner, group)?;
         fchmod(copy, Mode::from_raw_mode(stat.st_mode as RawMode & 0o777))?;
+        futimens(copy, &times_of(stat))?;
         debug_assert!(fstat(copy).is_ok_and(|copy_stat| copy_stat.st_uid == self.owner));
         Ok(())
     }
+}
+
+/// Whole seconds, which is all that an archive keeps.
+fn times_of(stat: &Stat) -> Timestamps {
+    let modified = Timespec { tv_sec: stat.st_mtime, tv_nsec: 0 };
+    Timestamps { last_access: modified, last_modification: modified }
 }
 
 /// The next data extent at or after `at`; `None` if only a hole remains.

@@ -16,9 +16,10 @@ pub(super) mod client;
 mod connection;
 mod durable;
 mod event_loop;
-mod files;
+pub(super) mod files;
 mod init;
 pub(super) mod protocol;
+mod unchanged;
 pub(super) mod vm_exit;
 pub(super) mod zygote;
 
@@ -46,15 +47,15 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::rc::Rc;
 use vm_exit::VmExitReport;
 use zygote::{CLEAN_EXIT, ShimResources};
 
 /// The entry point of `blixard shim`: runs the zygote. Standard input is the connection to the daemon.
-pub fn run() -> ExitCode {
-    match zygote::run(shim_main) {
+pub fn run(arguments: &[PathBuf]) -> ExitCode {
+    match zygote::run(shim_main, arguments) {
         Ok(()) => ExitCode::SUCCESS,
         // The daemon notices at the next job and starts a new zygote.
         Err(_) => ExitCode::FAILURE,
@@ -260,7 +261,8 @@ impl SupervisedJob {
         let outcome =
             vm_exit.unforced_exit().or(stop_reason).or_else(|| vm_exit.outcome()).unwrap_or_else(|| outcome_of(status));
         let usage = self.cgroup.usage();
-        let mut files_lost = [vm_exit.files_lost, self.save_files()].concat();
+        let mut files_lost =
+            [vm_exit.files_lost, self.check_for_space(), self.set_input_aside(), self.save_files()].concat();
         if let Err(error) = durable::sync_results(self.run_dir.as_fd()) {
             files_lost.push(format!("the job's output and files may not have reached the disk: {error}"));
         }
@@ -289,6 +291,24 @@ impl SupervisedJob {
             err_truncated,
             files_lost,
         })
+    }
+
+    /// Many programs do not say that a write has failed, and none names the attribute.
+    fn check_for_space(&self) -> Vec<String> {
+        let is_full = rustix::fs::fstatvfs(&self.work_dir).is_ok_and(|disk| disk.f_bavail == 0);
+        if !is_full || self.plan.machine.is_some() {
+            return Vec::new();
+        }
+        let disk = blixard_text::size::print(self.plan.order.disk_bytes);
+        vec![format!("its working directory was full, so files may be cut short; raise disk={disk}")]
+    }
+
+    /// Leaves only the job's results in the working directory. Returns error messages.
+    fn set_input_aside(&self) -> Vec<String> {
+        match unchanged::set_aside(self.run_dir.as_fd(), self.work_dir.as_fd()) {
+            Ok(()) => Vec::new(),
+            Err(error) => vec![format!("cannot record which files of the input are unchanged: {error}")],
+        }
     }
 
     /// Copies the working directory, which disappears with the mount namespace, into the run directory. Returns error

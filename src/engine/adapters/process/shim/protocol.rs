@@ -28,7 +28,8 @@ pub(crate) enum ShimRequest {
     More { which: OutputStream, offset: u64 },
     /// Reply when the job's clock has started. If this connection closes first, stop the job.
     Hold,
-    /// Start the job's clock, with this timeout (0 for none), grace period and limit per output.
+    /// Start the job's clock, with this timeout (0 for none), grace period and limit per output. A timeout that
+    /// is already running is not extended.
     Begin { timeout_ms: u64, grace_ms: u64, output_bytes_max: u64 },
 }
 

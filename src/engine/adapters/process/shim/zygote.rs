@@ -14,6 +14,7 @@ use crate::process::plan;
 use crate::process::plan::FAULT;
 use crate::process::sandbox::exec::restrict_privileges;
 use crate::process::sandbox::fork::{Forked, SingleThreaded, exit_with};
+use crate::process::sandbox::host_paths::ReadOnlyPath;
 use crate::process::sandbox::prebuilt::{NamespaceCache, Prebuilt};
 use crate::process::sandbox::rootfs::with_context;
 use parking_lot::Mutex;
@@ -48,6 +49,7 @@ const ALLOCATOR_ENV: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
 #[derive(Debug)]
 pub(crate) struct Zygote {
     program: PathBuf,
+    read_only_paths: Vec<ReadOnlyPath>,
     /// The connection to the zygote; `None` until its first use.
     connection: Mutex<Option<OwnedFd>>,
 }
@@ -55,7 +57,12 @@ pub(crate) struct Zygote {
 impl Zygote {
     /// `program` is the blixard executable.
     pub(crate) fn new(program: &Path) -> Zygote {
-        Zygote { program: program.to_owned(), connection: Mutex::default() }
+        Zygote { program: program.to_owned(), read_only_paths: Vec::new(), connection: Mutex::default() }
+    }
+
+    /// Another zygote, whose commands also see these paths.
+    pub(crate) fn with_read_only_paths(&self, read_only_paths: Vec<ReadOnlyPath>) -> Zygote {
+        Zygote { read_only_paths, ..Zygote::new(&self.program) }
     }
 
     /// Requests a shim for this run directory and socket. Blocks while the zygote is overloaded, for at most
@@ -73,19 +80,21 @@ impl Zygote {
             None | Some(Err(Errno::PIPE | Errno::CONNRESET)) => {}
             Some(fds) => return Ok(fds?),
         }
-        let started = spawn_zygote(&self.program).map_err(with_context(self.program.display()))?;
+        let started =
+            spawn_zygote(&self.program, &self.read_only_paths).map_err(with_context(self.program.display()))?;
         send_fds(&started, &fds)?;
         *connection = Some(started);
         Ok(())
     }
 }
 
-fn spawn_zygote(program: &Path) -> io::Result<OwnedFd> {
+fn spawn_zygote(program: &Path, read_only_paths: &[ReadOnlyPath]) -> io::Result<OwnedFd> {
     // SEQPACKET delivers each request completely or not at all.
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     set_socket_timeout(&ours, Timeout::Send, Some(START_TIMEOUT))?;
     let mut command = tokio::process::Command::new(program);
     command.arg("shim").env_clear().envs([ALLOCATOR_ENV]).current_dir("/");
+    command.args(read_only_paths.iter().flat_map(|added| [&added.path, &added.resolved]));
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
     // Do not wait for the child: the runtime reaps it if it exits before the daemon.
     command.spawn().map(|_child| ours)
@@ -135,8 +144,9 @@ pub(crate) struct ShimResources {
 }
 
 /// The zygote's main loop: forks shims until the daemon is gone. Standard input is the connection to the daemon. `shim`
-/// is the shim's main function and returns its exit code, such as [`CLEAN_EXIT`].
-pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Result<()> {
+/// is the shim's main function and returns its exit code, such as [`CLEAN_EXIT`]. `arguments` has the two paths of each
+/// [`ReadOnlyPath`].
+pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32, arguments: &[PathBuf]) -> io::Result<()> {
     let mut single_threaded = SingleThreaded::verify()?;
     close_inherited_fds()?;
     // Do not receive signals from the daemon's terminal.
@@ -150,7 +160,9 @@ pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Re
     redirect_stdio_to_null()?;
     let children = ChildReaper::new()?;
     let mounts = File::open("/proc/self/mountinfo")?;
-    let mut cache = NamespaceCache::new()?;
+    let (pairs, _) = arguments.as_chunks();
+    let read_only_paths = pairs.iter().cloned().map(|[path, resolved]| ReadOnlyPath { path, resolved });
+    let mut cache = NamespaceCache::new(read_only_paths.collect())?;
     loop {
         let mut poll_fds = [
             PollFd::new(&daemon, PollFlags::IN),
