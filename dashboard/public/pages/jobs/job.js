@@ -2,16 +2,26 @@
 
 import { Verbs } from "../../actions/verbs.js";
 import { useFile } from "../../live/resource.js";
-import { parseFields } from "../../tree/parse.js";
+import { parseFields, parseTable } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
-import { card, fieldList, notice, objectPage, pageHeader } from "../../ui/layout.js";
+import { card, fieldList, link, nodeLink, notice, objectPage, pageHeader } from "../../ui/layout.js";
 import { badge, jobTone } from "../../ui/states.js";
+import { table } from "../../ui/table.js";
 import { h } from "../../vendor/preact.js";
 import { ObjectEvents } from "../events.js";
 import { Output } from "./output.js";
 import { isUnfinished } from "./timeline.js";
 
 const OMITTED_FIELDS = ["id", "state", "command", "error", "warning"];
+
+/** @type {Column[]} */
+const MEMBER_COLUMNS = [
+  { key: "index", title: "Index", isNumeric: true },
+  { key: "id", title: "Job", cell: ({ id }) => link(`jobs/${id}`, id) },
+  { key: "state", title: "State", cell: ({ state }) => badge(state, jobTone) },
+  { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
+  { key: "results", title: "Results" },
+];
 
 /** @param {{id: string}} props */
 export function JobPage({ id }) {
@@ -26,6 +36,7 @@ export function JobPage({ id }) {
     el(".with-aside",
       el(".stack",
         why && card("Why it waits", el("p.prose", why)),
+        job.members && h(Members, { object }),
         h(Output, { title: "Standard output", path: `${object}/out`, attempt: job.attempt }),
         h(Output, { title: "Standard error", path: `${object}/err`, attempt: job.attempt }),
         h(ObjectEvents, { object }),
@@ -33,6 +44,12 @@ export function JobPage({ id }) {
       card("Status", fieldList({ ...result, ...job }, OMITTED_FIELDS)),
     ),
   ]);
+}
+
+/** @param {{object: string}} props */
+function Members({ object }) {
+  const members = useFile(object, "members", parseTable, { subjects: ["jobs", "nodes"] }).data;
+  return members && card("Members", table(MEMBER_COLUMNS, members));
 }
 
 /** @param {Fields} job */
