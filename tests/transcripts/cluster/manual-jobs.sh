@@ -40,9 +40,9 @@ $ blixard cancel $nightly $later
 $ follow jobs/jobs.md#run-an-array-of-jobs 1; output | xargs
 0 1 4 9
 $ echo 'import sys; print("fit", sys.argv[1]); open("model", "w")' >$home/fit.py
-$ here='s/count=200/count=3/' follow jobs/jobs.md#run-an-array-of-jobs 2; xargs <$home/results; (cd $home; echo */model)
+$ here='s/count=200/count=3/' follow jobs/jobs.md#run-an-array-of-jobs 2; (cd $home; cat out/*/blixard.out | xargs; echo out/*/model)
 fit 0 fit 1 fit 2
-0/model 1/model 2/model
+out/0/model out/1/model out/2/model
 $ follow jobs/jobs.md#choose-a-jobs-node; finished >/dev/null; value jobs/$job node
 beta
 
