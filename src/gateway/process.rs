@@ -1,7 +1,8 @@
 //! The gateway's process: it gives up its privileges, and follows the daemon's orders.
 //!
-//! When its daemon is gone, it accepts no more connections, and keeps those that it has. The next daemon adopts it,
-//! and takes its listeners for a new gateway. The old one exits after its last connection.
+//! When its daemon is gone, it accepts no more connections, and keeps those that it has. It still resolves the VMs
+//! that guests' rules name. The next daemon adopts it, and takes its listeners for a new gateway. The old one exits
+//! after its last connection.
 
 use crate::egress::Guests;
 use crate::ingress::Visitors;
@@ -132,6 +133,7 @@ impl Gateway {
                 call.reply(listener.map(|listener| self.adoptions = Some(listener))).await
             }
             Order::Surrender => {
+                self.guests.surrender().await;
                 let listeners = self.visitors.surrender();
                 call.reply(io::Result::Ok(VERSION)).await?;
                 call.pass(&Vec::from_iter(listeners.iter().map(OwnedFd::as_fd))).await

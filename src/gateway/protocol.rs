@@ -35,7 +35,8 @@ pub enum Order {
     Count,
     /// Comes with the socket to which the next daemon connects. Without it, the gateway ends with its daemon.
     AwaitAdoption,
-    /// The first order of such a daemon. The answer is [`VERSION`], and the listeners are passed after it.
+    /// The first order of such a daemon. It frees the guests' ports. The answer is [`VERSION`], and the listeners are
+    /// passed after it.
     Surrender,
 }
 

@@ -72,8 +72,9 @@ pub(super) async fn shut_down(agent: &Agent, config: &Config, scope: Scope, sign
 
 /// The gateway's task has stopped, but a guest may need the names in its `egress=` for a last write. Never returns.
 async fn serve_egress(agent: &Agent, config: &Config) {
-    // Their listeners are for visitors, whom this node no longer serves.
-    drop(agent.adopt_gateways().await);
+    agent.adopt_gateways().await;
+    // They are for visitors, whom this node no longer serves.
+    drop(agent.take_inherited_listeners());
     if let Err(reason) = agent.run_gateway(&config.dns_upstream, None).await {
         blixard_util::warn!(reason, "guests cannot reach the names in their egress= while they power off");
     }

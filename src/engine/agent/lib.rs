@@ -290,6 +290,8 @@ impl Agent {
             host_shutdown: tokio_util::sync::CancellationToken::new(),
         }));
         agent.0.guest_agent.check().await;
+        // They answer guests' lookups until now, on ports that the network's first pass binds.
+        agent.adopt_gateways().await;
         network::start(&agent.0.network, &supervisor).map_err(AgentError::Task)?;
         vm::reconciler::clean_up_orphans(&agent.0).await?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
@@ -317,9 +319,14 @@ impl Agent {
         })
     }
 
-    /// Takes over the gateways of earlier daemons, and returns their listeners. Nothing about those can be trusted.
-    pub async fn adopt_gateways(&self) -> Vec<OwnedFd> {
-        self.0.gateway.adopt().await
+    /// Takes over the gateways of earlier daemons, or of an earlier [`Agent::run_gateway`].
+    pub async fn adopt_gateways(&self) {
+        self.0.gateway.adopt().await;
+    }
+
+    /// The listeners of the adopted gateways. Nothing about them can be trusted.
+    pub fn take_inherited_listeners(&self) -> Vec<OwnedFd> {
+        self.0.gateway.take_inherited_listeners()
     }
 
     /// Shows in the node's status and health why it cannot serve names.

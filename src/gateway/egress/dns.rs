@@ -12,6 +12,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(super) fn stand_in(name: &str, is_ipv4: bool) -> IpAddr {
     Ipv4Addr::from_bits(network.to_bits() | u32::try_from(hash >> (32 + prefix)).unwrap_or_default()).into()
 }
 
-pub(super) async fn serve_udp(guest: Arc<Guest>, socket: UdpSocket) {
+pub(super) async fn serve_udp(guest: Arc<Guest>, socket: Arc<UdpSocket>) {
     let mut answers = FuturesUnordered::new();
     loop {
         let mut query = Vec::with_capacity(DATAGRAM_BYTES_MAX);
@@ -59,6 +60,26 @@ async fn answer_datagram(guest: &Guest, socket: &UdpSocket, query: Vec<u8>, clie
     if let Some(reply) = answer(guest, query, client.is_ipv4(), DATAGRAM_BYTES_MAX).await {
         let _lost = socket.send_to(&reply, client).await;
     }
+}
+
+/// Answers only for these VMs, whose traffic needs no gateway. The guest repeats other queries until a daemon is back.
+pub(super) async fn serve_without_daemon(vm_addresses: &BTreeMap<String, IpAddr>, socket: &UdpSocket) {
+    loop {
+        let mut query = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        if let Ok((_, client)) = socket.recv_buf_from(&mut query).await
+            && let Some(reply) = answer_from(vm_addresses, query)
+        {
+            let _lost = socket.send_to(&reply, client).await;
+        }
+    }
+}
+
+fn answer_from(vm_addresses: &BTreeMap<String, IpAddr>, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
+    let (query, asked) = parse(&mut bytes)?;
+    let name = host::normalize(&asked)?;
+    let address = vm_addresses.get(host::below(&name, CLUSTER_DOMAIN)?)?;
+    let records = records_of(*address, query.questions.first()?.qtype);
+    reply(query, Ok(records), DATAGRAM_BYTES_MAX)
 }
 
 pub(super) async fn serve_tcp(guest: &Guest, mut client: Socket, is_ipv4: bool) -> io::Result<()> {

@@ -24,7 +24,7 @@ use self::guest::Guest;
 use self::policy::Policy;
 use crate::link::Link;
 use crate::socket;
-use crate::uplink::{ABSENCE_MAX, Uplink, until};
+use crate::uplink::{ABSENCE_MAX, Uplink, WAIT_MAX, until};
 use blixard_util::task::{TaskKind, TaskSet};
 use futures::FutureExt;
 use futures::future::join;
@@ -36,9 +36,10 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 static GUEST: TaskKind = TaskKind::new("egress-guest");
+static NAME_SERVER: TaskKind = TaskKind::new("egress-names");
 static CONNECTION: TaskKind = TaskKind::new("egress-connection");
 
 /// For each guest. Further ones wait in its own backlog.
@@ -49,6 +50,8 @@ pub(crate) struct Guests {
     tls: ClientConfig,
     served: HashMap<String, Served>,
     tasks: TaskSet,
+    /// They answer for the VMs in guests' rules from the end of the first daemon until the next one needs the ports.
+    name_servers: TaskSet,
     /// False once the first daemon is gone. The next one binds the guests' ports itself, for a new gateway.
     is_accepting: watch::Sender<bool>,
 }
@@ -56,6 +59,8 @@ pub(crate) struct Guests {
 struct Served {
     guest: Arc<Guest>,
     task: AbortHandle,
+    /// Its socket for DNS, until the first daemon is gone.
+    udp: Option<Arc<UdpSocket>>,
     /// When its connections end, unless a daemon has confirmed its policy by then.
     expiry: Option<Instant>,
 }
@@ -68,6 +73,7 @@ impl Guests {
             tls,
             served: HashMap::new(),
             tasks: TaskSet::new(&GUEST),
+            name_servers: TaskSet::new(&NAME_SERVER),
             is_accepting: watch::Sender::new(true),
         })
     }
@@ -81,7 +87,20 @@ impl Guests {
         self.is_accepting.send_replace(false);
         for served in self.served.values_mut() {
             served.expiry.get_or_insert(Instant::now() + ABSENCE_MAX);
+            let policy = served.guest.policy();
+            if let Some(udp) = served.udp.take()
+                && !policy.vm_addresses.is_empty()
+            {
+                self.name_servers.spawn(async move {
+                    let _expired = timeout(WAIT_MAX, dns::serve_without_daemon(&policy.vm_addresses, &udp)).await;
+                });
+            }
         }
+    }
+
+    /// Closes the guests' ports, which the next daemon is about to bind.
+    pub(crate) async fn surrender(&mut self) {
+        self.name_servers.shutdown().await;
     }
 
     pub(crate) fn serve(&mut self, id: String, policy: Policy, sockets: Vec<OwnedFd>) -> io::Result<()> {
@@ -95,10 +114,10 @@ impl Guests {
             return Ok(());
         }
         let [tcp, udp]: [OwnedFd; 2] = sockets.try_into().map_err(|_| io::Error::other("out of file descriptors"))?;
-        let (tcp, udp) = (TcpListener::from_std(tcp.into())?, UdpSocket::from_std(udp.into())?);
+        let (tcp, udp) = (TcpListener::from_std(tcp.into())?, Arc::new(UdpSocket::from_std(udp.into())?));
         let guest = Arc::new(Guest::new(id.clone(), policy, self.daemon.clone(), self.tls.clone()));
-        let task = self.tasks.spawn(serve_guest(guest.clone(), tcp, udp, self.is_accepting.subscribe()));
-        self.served.insert(id, Served { guest, task, expiry: None });
+        let task = self.tasks.spawn(serve_guest(guest.clone(), tcp, udp.clone(), self.is_accepting.subscribe()));
+        self.served.insert(id, Served { guest, task, udp: Some(udp), expiry: None });
         Ok(())
     }
 
@@ -113,7 +132,7 @@ impl Guests {
     }
 
     pub(crate) fn is_drained(&self) -> bool {
-        self.tasks.is_empty()
+        self.tasks.is_empty() && self.name_servers.is_empty()
     }
 
     /// Waits until a guest's task has ended or its policy has expired. Fails if a task panics. Cancel safe.
@@ -121,6 +140,7 @@ impl Guests {
         let first_expiry = self.served.values().filter_map(|served| served.expiry).min();
         tokio::select! {
             Some((_, ended)) = self.tasks.join_next() => return ended,
+            Some((_, ended)) = self.name_servers.join_next() => return ended,
             () = until(first_expiry) => {}
         }
         for (_, expired) in self.served.extract_if(|_, served| served.expiry == first_expiry) {
@@ -130,7 +150,12 @@ impl Guests {
     }
 }
 
-async fn serve_guest(guest: Arc<Guest>, tcp: TcpListener, udp: UdpSocket, mut is_accepting: watch::Receiver<bool>) {
+async fn serve_guest(
+    guest: Arc<Guest>,
+    tcp: TcpListener,
+    udp: Arc<UdpSocket>,
+    mut is_accepting: watch::Receiver<bool>,
+) {
     let mut connections = TaskSet::new(&CONNECTION);
     let serving = join(accept_all(&guest, tcp, &mut connections), dns::serve_udp(guest.clone(), udp));
     tokio::select! {

@@ -5,7 +5,7 @@ use blixard_text::host::{HTTP_PORT, HostPattern};
 use blixard_text::url_place::UrlPlace;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
@@ -19,6 +19,9 @@ pub struct Policy {
     /// Empty means the host's resolver.
     pub resolvers: Vec<SocketAddr>,
     pub proxy: Option<Proxy>,
+    /// The addresses of the VMs that its rules name, for its lookups while the daemon is away.
+    #[serde(default)]
+    pub vm_addresses: BTreeMap<String, IpAddr>,
 }
 
 /// The cluster's upstream HTTP proxy.

@@ -68,7 +68,7 @@ pub(super) async fn start(
     if config.http.certificate.is_some() || config.http.proxy_port.is_some() {
         listener.supplied.extend(config.http.name.clone());
     }
-    let mut inherited = relay.agent.adopt_gateways().await;
+    let mut inherited = relay.agent.take_inherited_listeners();
     let (mut opened, mut unavailable) = (Vec::new(), Vec::new());
     for address in config.ingress.listen.into_iter().chain(config.ingress.redirect) {
         let socket = listeners::open(address, &mut inherited).ok();

@@ -3,5 +3,6 @@
 mod adoption;
 mod caddy;
 mod fixture;
+mod lookups;
 mod visitors;
 mod wire;

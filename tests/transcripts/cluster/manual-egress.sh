@@ -20,6 +20,11 @@ $ eventually grep db.blixard:5432 vms/app/denied; follow networks/egress.md#allo
 $ grep -v ^other $SCRATCH/output
 destination      count  first ... last ... reason
 db.blixard:5432  ... it is not in egress=
+# The name resolves without the daemon, and the next daemon gets the guest's port again.
+$ guest app 'setsid nc -ll -p 7 -e nc db.blixard 5432 </dev/null >/dev/null 2>&1 &'; address=$(value vms/app ip)
+$ relayed() { timeout 60 socat -u TCP:$address:7 - | grep rows; }; ports() { ss -Hlun 'sport >= 61000' | awk '{ print $4 }'; }
+$ eventually relayed; before=$(ports); lab stop alpha; relayed; lab start alpha; eventually query; test "$(ports)" = "$before"
+rows
 $ blixard delete app db --force >/dev/null
 
 $ follow networks/egress.md#let-a-guest-use-a-key-that-it-cannot-read

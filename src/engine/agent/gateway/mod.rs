@@ -54,6 +54,8 @@ pub(crate) struct Gateway {
     sockets_dir: PathBuf,
     /// From their adoption until [`Gateway::run`].
     adopted: Mutex<Vec<GatewayProcess>>,
+    /// The listeners that those have given up, until they are taken.
+    inherited: Mutex<Vec<OwnedFd>>,
     /// To the processes, while they run.
     links: Mutex<Vec<Weak<Link>>>,
     request_counts: Mutex<Counts>,
@@ -72,6 +74,7 @@ impl Gateway {
             entrances: watch::Sender::default(),
             sockets_dir: options.data_dir.join(SOCKETS_DIR),
             adopted: Mutex::default(),
+            inherited: Mutex::default(),
             links: Mutex::default(),
             request_counts: Mutex::new(Counts::from(Outcome::ALL.map(|outcome| (outcome, 0)))),
             denials: Mutex::default(),
@@ -152,11 +155,15 @@ impl Gateway {
         Ok(())
     }
 
-    /// Takes over the gateways of earlier daemons, and returns their listeners.
-    pub(crate) async fn adopt(&self) -> Vec<OwnedFd> {
+    /// Takes over the gateways of earlier daemons.
+    pub(crate) async fn adopt(&self) {
         let (adopted, listeners) = GatewayProcess::adopt_all(&self.sockets_dir).await;
         *self.adopted.lock() = adopted;
-        listeners
+        *self.inherited.lock() = listeners;
+    }
+
+    pub(crate) fn take_inherited_listeners(&self) -> Vec<OwnedFd> {
+        std::mem::take(&mut self.inherited.lock())
     }
 
     /// Runs until it is dropped, which leaves the processes to the next daemon. `resolvers` are the node's upstream DNS

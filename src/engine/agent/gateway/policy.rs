@@ -1,5 +1,6 @@
 //! Derives a guest's policy from the replicated state.
 
+use blixard_engine_state::network::vm_names;
 use blixard_engine_state::secret::Secret;
 use blixard_engine_state::vm::usable_secrets;
 use blixard_engine_state::{Guest, State};
@@ -7,7 +8,7 @@ use blixard_gateway::egress::guard::AddressGuard;
 use blixard_gateway::egress::policy::{Policy, Proxy};
 use ipnetwork::IpNetwork;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::lookup_host;
@@ -31,7 +32,19 @@ pub(super) fn of(state: &State, guest: Guest) -> Policy {
         secrets.push((secret.name.clone(), secret.hosts.clone()));
         url_places.extend(secret.url_place.clone().map(|place| (secret.name.clone(), place)));
     }
-    Policy { hosts: hosts.unwrap_or_default(), secrets, url_places, proxy: proxy(state), ..Policy::default() }
+    let (hosts, vm_addresses) = (hosts.unwrap_or_default(), vm_addresses(state, guest));
+    Policy { hosts, secrets, url_places, proxy: proxy(state), vm_addresses, ..Policy::default() }
+}
+
+fn vm_addresses(state: &State, guest: Guest) -> BTreeMap<String, IpAddr> {
+    let mut addresses = BTreeMap::new();
+    let Some(vm) = guest.vm(state) else { return addresses };
+    for rule in vm.spec.vm_rules() {
+        if let Some(address) = vm_names::allowed_address(state, vm, rule) {
+            addresses.insert(rule.name.clone(), address);
+        }
+    }
+    addresses
 }
 
 fn proxy(state: &State) -> Option<Proxy> {
