@@ -50,7 +50,7 @@ const SUBJECTS: [(&str, &str); 12] = [
     ("HTTPS names and sleep", "http public host cors idle reserve"),
     ("Disks and snapshots", "volume storage iops bandwidth snapshot-every snapshot-keep"),
     ("Starting, stopping and deleting", "restart grace after protect expires expire-volumes"),
-    ("Health checks", "check check-every check-timeout check-grace check-rise check-fall on-unhealthy"),
+    ("Health checks", "check check-host check-every check-timeout check-grace check-rise check-fall on-unhealthy"),
     ("Placement", "node labels arch affinity anti-affinity place priority"),
     ("After the loss of its node", "ha max-loss restore-after"),
     ("Booting and installing", "os firmware secure-boot tpm cdrom ejected boot-order display"),

@@ -48,6 +48,19 @@ fn only_a_change_of_a_running_vm_with_checks_is_recorded() {
 }
 
 #[test]
+fn an_early_failure_has_no_event_and_replaces_no_result() {
+    let mut cluster = Cluster::new();
+    let vm = cluster.running_vm(checked());
+    let early = || VmReport::EarlyCheckFailure { reason: "agent: not yet".to_owned() };
+    let events = cluster.events.len();
+    cluster.report(vm, early()).unwrap();
+    let health = cluster.expect_vm(vm).power.health.clone().unwrap();
+    assert_eq!((health.state, &*health.reason, cluster.events.len()), (Unknown, "agent: not yet", events));
+    report(&mut cluster, vm, Unhealthy);
+    assert_eq!(cluster.report(vm, early()), Ok(Reply::Unchanged));
+}
+
+#[test]
 fn a_result_expires_with_the_run_that_it_describes() {
     let mut healthy = Cluster::new();
     healthy.running_vm(checked());

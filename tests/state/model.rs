@@ -705,6 +705,7 @@ impl Model {
             VmReport::FileSystems(_) | VmReport::EarlierProcessExited => panic!("services have their own tests"),
             VmReport::QemuGaReady | VmReport::GuestAddresses(_) => panic!("foreign guests have their own tests"),
             VmReport::GrowFailed { .. } => panic!("calls have their own model"),
+            VmReport::EarlyCheckFailure { .. } => panic!("health has its own tests"),
             VmReport::Idle | VmReport::Wake | VmReport::KeptAwake { .. } => panic!("sleep has its own model"),
             VmReport::Health { .. } | VmReport::RestartUnhealthy => panic!("health has its own tests"),
             VmReport::Hardware(_)

@@ -247,6 +247,7 @@ fn table_is_complete_and_closed() {
         | VmReport::GrowFailed { .. }
         | VmReport::FileSystems(_)
         | VmReport::KeptAwake { .. }
+        | VmReport::EarlyCheckFailure { .. }
         | VmReport::QemuGaReady
         | VmReport::GuestAddresses(_)
         | VmReport::HostdevProblems(_)

@@ -7,7 +7,7 @@ use blixard_command::failure::Failure;
 use blixard_command::output::warn;
 use blixard_command::progress::Spinner;
 use blixard_command::warnings;
-use blixard_text::one_line;
+use blixard_text::{kv, one_line};
 use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -89,10 +89,19 @@ pub(super) async fn conclude<T>(client: &Cluster, vm: &Vm, outcome: Option<Resul
     };
     warn_of_cloud_init(&status);
     let mut message = explain(&status);
+    if status.health == Some(Health::Unhealthy) {
+        message.extend(check_failure(client, status.id).await);
+    }
     if status.container && status.error.is_some() {
         message.extend(last_output(client, status.id).await);
     }
     Err(Failure::Vm(message))
+}
+
+/// The reason in the VM's file `health`, to follow a message.
+async fn check_failure(client: &Cluster, vm: u64) -> Option<String> {
+    let health = client.read(&format!("vms/{vm}/health")).await.ok()?;
+    Some(format!("\n  {}", one_line(kv::value(str::from_utf8(&health).ok()?, "reason")?)))
 }
 
 /// Describes the VM's state and names the command to run next.

@@ -35,6 +35,7 @@ mod follow;
 mod gateway;
 mod guest_agent;
 mod guest_port;
+mod guest_route;
 mod guest_trees;
 mod health;
 mod host_shutdown;

@@ -308,5 +308,7 @@ decisions! {
         awaits_job_files,
         /// A node keeps the files that a job has not changed in its input's archive, which older releases do not read.
         shares_unchanged_job_files,
+        /// A node reports why a VM's checks fail while its health is still unknown.
+        reports_early_check_failures,
     }
 }

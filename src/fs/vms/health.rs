@@ -20,6 +20,7 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("action", render::health_action(vm));
     let text = policy.checks.iter().fold(text, |text, check| text.line("check", check));
     Ok(text
+        .optional_line("check-host", policy.host)
         .line("check-every", duration::print(policy.every_ms))
         .line("check-timeout", duration::print(policy.timeout_ms))
         .line("check-grace", duration::print(policy.grace_ms))

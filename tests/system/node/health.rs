@@ -30,7 +30,8 @@ fn wait_for_health(node: &Node, vm: u64, wanted: &str) {
     wait_for(Lazy(|| format!("{wanted:?} in:\n{}", health())), || health().contains(wanted));
 }
 
-/// Answers `GET /healthz` on port 80 of one address, with the current value of the returned status.
+/// Answers `GET /healthz` on port 80 of one address, with the current value of the returned status. Like
+/// Django, it answers `GET /strict` with 400 unless it knows the `Host`.
 fn serve_http(address: &str) -> Arc<AtomicU16> {
     let (listener, status) = (TcpListener::bind((address, 80)).unwrap(), Arc::new(AtomicU16::new(200)));
     let current = status.clone();
@@ -38,9 +39,12 @@ fn serve_http(address: &str) -> Arc<AtomicU16> {
         for mut stream in listener.incoming().map_while(Result::ok) {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            if head.first().is_some_and(|line| line == "GET /healthz HTTP/1.1") {
-                let _ = write!(stream, "HTTP/1.1 {} X\r\ncontent-length: 0\r\n\r\n", current.load(Ordering::SeqCst));
-            }
+            let status = match head.first().map(String::as_str) {
+                Some("GET /strict HTTP/1.1") if !head.iter().any(|line| line == "host: shop.example") => 400,
+                Some("GET /healthz HTTP/1.1" | "GET /strict HTTP/1.1") => current.load(Ordering::SeqCst),
+                _ => continue,
+            };
+            let _ = write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
         }
     });
     status
@@ -83,6 +87,28 @@ fn checks_follow_the_service_the_attributes_and_the_daemon() {
     node.start();
     node.wait_line("vms/1/events", "health unknown its node is down");
     wait_for_health(&node, web, "health healthy\n");
+}
+
+#[test]
+fn a_start_that_does_not_pass_names_the_attribute_that_may_help() {
+    if skip::unless_root() {
+        return;
+    }
+    let node = start(true);
+    serve_http("10.42.0.7");
+    let web = start_vm(&node, "name=web ip=10.42.0.7");
+    node.write("vms/web/ctl", "set check=http:80/strict check-grace=1h").unwrap();
+    let refusal = "http:80/strict: status 400; if it refuses the Host 10.42.0.7:80, set check-host= to its name\n";
+    wait_for_health(&node, web, &format!("health unknown\nreason {refusal}"));
+    node.write("vms/web/ctl", "set check-host=shop.example").unwrap();
+    wait_for_health(&node, web, "health healthy\n");
+    wait_for_health(&node, web, "check-host shop.example\n");
+
+    node.write("vms/web/ctl", "set check=tcp:81 check-grace=2s").unwrap();
+    let output = node.shell("sh", "blixard restart web --healthy");
+    let message = String::from_utf8_lossy(&output.stderr);
+    let expected = "tcp:81: connection refused; if it starts slowly, raise check-grace= above 2s";
+    assert!(!output.status.success() && message.contains(expected), "{message}");
 }
 
 #[test]

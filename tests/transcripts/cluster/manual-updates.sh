@@ -24,7 +24,7 @@ one
 $ push notes:latest three 'echo waiting for a licence server; sleep 1d'; blixard image import --update notes
 updated
 $ here='s/web$/& || echo status $?/' follow containers/containers.md#go-back-after-an-update; cat $SCRATCH/output
-blixard: the update of VM web has failed: its check fails: http:80/: connection refused
+blixard: the update of VM web has failed: its check fails: http:80/: connection refused; if it starts slowly, raise check-grace= above 15s...
   waiting for a licence server
 The failed version still gets visitors. 'blixard snapshot create web' saves its data.
 This goes back to the old version, and discards what the VM has written since that snapshot:

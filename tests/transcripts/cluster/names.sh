@@ -21,3 +21,8 @@ $ curl -s -H Host:site.apps.example 10.98.0.2/a?b; get site.apps.example -H Host
 See https://site.apps.example/a?b
 hello
 This name is private. ...
+
+# A check reaches a server on the loopback only on a port that visitors can reach.
+$ blixard set site check=http:82/ check=tcp:82 check-every=1s check-rise=1 check-fall=1; eventually has vms/site health healthy
+$ change() { blixard set site "$@" 2>/dev/null; }; change http-=82; eventually grep 'reason http:82/: connection refused' vms/site/health
+$ change http=81,80,82,83 check=tcp:83; eventually grep 'reason tcp:83: connection refused' vms/site/health; change check=

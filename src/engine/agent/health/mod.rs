@@ -1,7 +1,8 @@
-//! Health checks of this host's VMs, and of the host itself. Only changes of state are reported to the log.
+//! Health checks of this host's VMs, and of the host itself. Only changes are reported to the log.
 //!
 //! - `machine`: the pure state machine of a VM's health
 //! - `probe`: one round of a VM's checks
+//! - `reporter`: chooses the results that go to the log
 //! - `monitor`: the loop of one VM: probe, report, restart
 //! - `vms`: runs a monitor for each VM that has checks
 //! - `node`: disk, memory, clock, hypervisor and certificate
@@ -13,6 +14,7 @@ mod monitor;
 mod network;
 mod node;
 pub(crate) mod probe;
+mod reporter;
 mod vms;
 
 use super::Agent;

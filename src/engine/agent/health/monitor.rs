@@ -1,7 +1,9 @@
 //! The monitor of one VM: runs its checks, reports changes of its health, and requests restarts.
 
 use super::machine::{HealthMachine, Input};
-use super::probe::{CheckError, GuestRoute, Target, image_check};
+use super::probe::{CheckError, Target, image_check};
+use super::reporter::{Reporter, Round};
+use crate::guest_route::GuestRoute;
 use crate::instances::Instances;
 use blixard_engine::Engine;
 use blixard_engine_adapters::breaker::{BACKOFF_MAX, Breaker};
@@ -58,14 +60,17 @@ impl Monitors {
         let image_check = image_check(&self.engine.state(), &vm);
         let mut machine = HealthMachine::new(vm.health().unwrap_or_default(), policy.rise, policy.fall);
         let (grace_end, mut restart_at) = (Instant::now() + grace, None);
+        let mut reporter = Reporter::new((!grace.is_zero()).then_some(policy.grace_ms));
         let mut ticks = interval_at(self.first_round(vm.id, policy.every_ms), Duration::from_millis(policy.every_ms));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
             // A restarted actor adopts the VM as a new instance, which cannot connect while the old one is held.
             let instance = self.instances.wait_for(vm.id).await;
-            let target =
-                Target { instance, route: &route, image_check: image_check.as_deref(), timeout_ms: policy.timeout_ms };
+            // Its `http=` and its agent may have changed since the monitor began.
+            let latest = self.current(&vm).unwrap_or_else(|| vm.clone());
+            let (route, image_check) = (&route, image_check.as_deref());
+            let target = Target { vm: &latest, instance, route, image_check, timeout_ms: policy.timeout_ms };
             let permit = self.rounds.acquire().await;
             let is_in_grace = Instant::now() < grace_end;
             let (input, reason) = match target.run_round(policy.checks).await {
@@ -76,11 +81,7 @@ impl Monitors {
             };
             drop((permit, target));
             let state = machine.step(input);
-            let reason = if state == HealthState::Unknown && input != Input::Unavailable { "" } else { &reason };
-            if self.current(&vm).is_some_and(|current| is_news(&current, state, reason)) {
-                // A refusal means that this generation has ended.
-                let _ = self.report(&vm, VmReport::Health { state, reason: reason.to_owned() }).await;
-            }
+            self.report_news(&vm, &mut reporter, Round { input, reason, state }).await;
             if state != HealthState::Unhealthy {
                 restart_at = None;
             } else if input != Input::Passed {
@@ -105,6 +106,16 @@ impl Monitors {
             .cloned()
     }
 
+    async fn report_news(&self, vm: &Vm, reporter: &mut Reporter, round: Round) {
+        let Some(current) = self.current(vm) else { return };
+        let logged = current.power.health.as_deref().cloned().unwrap_or_default();
+        let Some(report) = reporter.news(&logged, round, self.engine.state().rules()) else { return };
+        // After a refusal, either this generation has ended or the next round tries again.
+        if self.report(vm, report.clone()).await.is_ok() {
+            reporter.record(report);
+        }
+    }
+
     async fn restart_if_due(&self, vm: &Vm, restart_at: &mut Option<Instant>) {
         let Some(current) = self.current(vm).filter(|current| needs_health_restart(current)) else { return };
         let now = Instant::now();
@@ -125,12 +136,6 @@ impl Monitors {
         ))
         .await
     }
-}
-
-/// True if the log lacks this result. Another reason for the same state is no news.
-fn is_news(vm: &Vm, state: HealthState, reason: &str) -> bool {
-    let has_reason = vm.power.health.as_ref().is_some_and(|health| !health.reason.is_empty());
-    vm.health() != Some(state) || (state == HealthState::Unknown && has_reason == reason.is_empty())
 }
 
 /// The delay of a VM's first round. Fibonacci hashing spreads consecutive IDs evenly.

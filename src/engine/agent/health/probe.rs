@@ -1,10 +1,11 @@
 //! One round of a VM's checks.
 //!
-//! A connection goes to the VM's leased address, from a socket that is bound to its pool's bridge, so no route can lead
-//! it elsewhere. Nothing that the guest sends is stored, except for an HTTP status or an exit code.
+//! A connection takes the VM's [`GuestRoute`]. For a port in `http=`, it falls back to the guest's agent, as a
+//! visitor's does. Nothing that the guest sends is stored, except for an HTTP status or an exit code.
 
-use blixard_engine_host::ServiceMode;
-use blixard_engine_hypervisor::{HypervisorError, Instance};
+use crate::guest_port::{self, DialError, NETWORK_HEAD_START, connect_either_way};
+use crate::guest_route::{GuestRoute, RouteError};
+use blixard_engine_hypervisor::{Channel, HypervisorError, Instance};
 use blixard_engine_state::{HealthCheck, JobSpec, State, Vm};
 use blixard_guest::any_agent::{AnyAgent, AnyCommand};
 use blixard_guest::client::{is_at_capacity, is_unsupported};
@@ -16,10 +17,9 @@ use hyper_util::rt::TokioIo;
 use std::fmt::Display;
 use std::future::pending;
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The longest head of an HTTP response. The body is not read.
@@ -27,6 +27,9 @@ const RESPONSE_HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long the guest has to acknowledge the kill of a command that timed out.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const SIGKILL: u8 = 9;
+/// How servers refuse an unknown `Host`: Django with 400, Rails with 403, and HTTP itself with 421.
+const UNKNOWN_HOST_STATUSES: [u16; 3] = [400, 403, 421];
+const AT_CAPACITY: &str = "the guest agent has reached its limit of commands";
 
 /// Why a check did not pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,49 +43,6 @@ fn failed(error: impl Display) -> CheckError {
     CheckError::Failed(error.to_string())
 }
 
-/// The way from this host to a guest's ports.
-pub(crate) struct GuestRoute {
-    device: String,
-    address: IpAddr,
-}
-
-impl GuestRoute {
-    /// Fails with the reason if the host cannot reach the guest.
-    pub(crate) fn of(mode: &ServiceMode, on_loopback: bool, state: &State, vm: &Vm) -> Result<Self, &'static str> {
-        let (pool, address) = state.ipam.pool(vm.spec.pool()).zip(vm.ip).ok_or("the VM has no address")?;
-        let device = match mode {
-            ServiceMode::Bridged(_) if pool.gateway().is_none() => {
-                return Err("the host has no address in a pool without a gateway; use exec: or agent");
-            }
-            ServiceMode::Bridged(options) => {
-                pool.settings().bridge().map_or_else(|| options.names.bridge(pool.id()), str::to_owned)
-            }
-            ServiceMode::UserMode => {
-                return Err("the host cannot reach a guest with user-mode networking; use exec: or agent");
-            }
-            ServiceMode::Off if on_loopback => "lo".to_owned(),
-            ServiceMode::Off => return Err("a simulated VM has no guest to connect to"),
-        };
-        Ok(GuestRoute { device, address })
-    }
-
-    pub(crate) async fn connect(&self, port: u16) -> Result<TcpStream, CheckError> {
-        // A host that has run out of descriptors must not restart its guests.
-        let unavailable = |error| CheckError::Unavailable(format!("cannot open a socket on {}: {error}", self.device));
-        let socket = if self.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-        let socket = socket.map_err(unavailable)?;
-        socket.bind_device(Some(self.device.as_bytes())).map_err(unavailable)?;
-        socket.connect(SocketAddr::new(self.address, port)).await.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionRefused
-            | ErrorKind::ConnectionReset
-            | ErrorKind::HostUnreachable
-            | ErrorKind::TimedOut => failed(error.kind()),
-            // The host's own fault, such as a bridge that is down.
-            _ => CheckError::Unavailable(format!("cannot connect through {}: {error}", self.device)),
-        })
-    }
-}
-
 /// The `HEALTHCHECK` of a container's image, which runs as the user of its entry point.
 pub(crate) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
     let spec = vm.effective_spec();
@@ -93,6 +53,7 @@ pub(crate) fn image_check(state: &State, vm: &Vm) -> Option<Box<SessionSpec>> {
 
 /// The guest that is checked.
 pub(crate) struct Target<'a> {
+    pub(crate) vm: &'a Vm,
     pub(crate) instance: Arc<dyn Instance>,
     pub(crate) route: &'a Result<GuestRoute, &'static str>,
     /// The command of `check=image`, if the image has one.
@@ -139,16 +100,50 @@ impl Target<'_> {
         outcome.unwrap_or_else(|| Err(failed(format!("timed out after {}", duration::print(self.timeout_ms)))))
     }
 
-    async fn connect(&self, port: u16) -> Result<TcpStream, CheckError> {
+    async fn connect(&self, port: u16) -> Result<Channel, CheckError> {
+        // The clients of any other port come over the network, so a server on the loopback is of no use to them.
+        let has_visitors = self.vm.spec.serving.http.iter().any(|listed| listed.get() == port);
+        if !has_visitors || !self.vm.power.run.guest_ready {
+            return self.connect_directly(port).await;
+        }
+        let head_start = NETWORK_HEAD_START.min(Duration::from_millis(self.timeout_ms / 2));
+        let connected = connect_either_way(self.connect_directly(port), self.dial(port), head_start).await;
+        connected.map_err(|(direct, dialed)| match dialed {
+            DialError::Refused => failed(ErrorKind::ConnectionRefused),
+            // Many visitors must not cause a restart.
+            DialError::Agent(error) if is_at_capacity(&error) => CheckError::Unavailable(AT_CAPACITY.to_owned()),
+            DialError::Agent(_) | DialError::NoAgent(_) => direct,
+        })
+    }
+
+    async fn connect_directly(&self, port: u16) -> Result<Channel, CheckError> {
         let route = self.route.as_ref().map_err(|reason| CheckError::Unavailable((*reason).to_owned()))?;
-        route.connect(port).await
+        match route.connect(port).await {
+            Ok(stream) => Ok(Box::new(stream)),
+            Err(error @ RouteError::NoAnswer(_)) => Err(failed(error)),
+            // A host that has run out of descriptors, or whose bridge is down, must not restart its guests.
+            Err(error) => Err(CheckError::Unavailable(error.to_string())),
+        }
+    }
+
+    async fn dial(&self, port: u16) -> Result<Channel, DialError> {
+        let guest = self.instance.guest().await.map_err(DialError::NoAgent)?;
+        guest_port::dial(&guest, self.vm, port).await
+    }
+
+    fn host_header(&self, port: u16) -> String {
+        match (&self.vm.spec.check_host, self.vm.ip) {
+            (Some(host), _) => host.clone(),
+            (None, Some(address)) => SocketAddr::new(address, port).to_string(),
+            (None, None) => format!("localhost:{port}"),
+        }
     }
 
     /// A redirect passes, and is not followed.
     async fn get(&self, port: u16, path: &str) -> Result<(), CheckError> {
-        let stream = self.connect(port).await?;
+        let (stream, host) = (self.connect(port).await?, self.host_header(port));
         let request = hyper::Request::get(path)
-            .header(HOST, stream.peer_addr().map_err(failed)?.to_string())
+            .header(HOST, &host)
             .header(USER_AGENT, "blixard-health-check")
             .header(CONNECTION, "close")
             .body(String::new())
@@ -167,6 +162,9 @@ impl Target<'_> {
         };
         match response.map_err(failed)?.status().as_u16() {
             200..400 => Ok(()),
+            status if UNKNOWN_HOST_STATUSES.contains(&status) => {
+                Err(failed(format!("status {status}; if it refuses the Host {host}, set check-host= to its name")))
+            }
             status => Err(failed(format!("status {status}"))),
         }
     }
@@ -196,9 +194,7 @@ impl Target<'_> {
                 Err(error) if is_unsupported(&error) || error.is_refused_with(Code::Invalid) => {
                     Err(CheckError::Unavailable("the guest agent is too old to run commands".to_owned()))
                 }
-                Err(error) if is_at_capacity(&error) => {
-                    Err(CheckError::Unavailable("the guest agent has reached its limit of commands".to_owned()))
-                }
+                Err(error) if is_at_capacity(&error) => Err(CheckError::Unavailable(AT_CAPACITY.to_owned())),
                 Err(_) => Err(failed("the command could not be started")),
             }
         };

@@ -78,6 +78,6 @@ async fn has_open_file(shared: &AgentShared, vm: &Vm, pattern: &str) -> bool {
         return false;
     };
     let command = format!("ls -l /proc/[0-9]*/fd 2>/dev/null | grep -q ' /n/blixard/{pattern}'");
-    let guest = Target { instance, route: &Err("unused"), image_check: None, timeout_ms: FIND_TIMEOUT_MS };
+    let guest = Target { vm, instance, route: &Err("unused"), image_check: None, timeout_ms: FIND_TIMEOUT_MS };
     guest.run_round(&[HealthCheck::Exec { command }]).await.is_ok()
 }

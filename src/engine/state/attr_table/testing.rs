@@ -23,6 +23,7 @@ fn valid_values(doc: &AttributeDoc) -> Vec<String> {
         "/PATH" => vec!["/srv/a b"],
         "VM/SNAPSHOT" => vec!["dev/warm"],
         "ADDRESS" => vec!["10.0.0.7", "fd00::7"],
+        "HOST" => vec!["shop.example", "[fd00::7]:8000"],
         "MAC" => vec!["bc:24:11:00:0a:ff"],
         "UUID" => vec!["1b4e28ba-2fa1-41d2-883f-0016d3cca427"],
         "LINE" | "WORDS" | "TEXT" => vec!["echo 'a b'\nc"],

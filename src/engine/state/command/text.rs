@@ -406,6 +406,7 @@ impl fmt::Display for VmReport {
             VmReport::FileSystems(all) => write!(f, "file-systems count={}", all.len()),
             VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),
             VmReport::Wake => f.write_str("wake"),
+            VmReport::EarlyCheckFailure { reason } => write!(f, "early-check-failure why={}", quote(reason)),
             VmReport::RestartUnhealthy => f.write_str("restart-unhealthy"),
             VmReport::DiskJob {
                 job,

@@ -304,6 +304,8 @@ pub enum VmReport {
     Condition { kind: ConditionKind, message: String },
     /// The process that a restart replaces has exited.
     EarlierProcessExited,
+    /// A check has failed while the VM's health is still unknown, as during `check-grace=`.
+    EarlyCheckFailure { reason: String },
 }
 
 impl VmReport {
@@ -332,6 +334,7 @@ impl VmReport {
             | VmReport::GuestAddresses(_)
             | VmReport::GrowFailed { .. }
             | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
+            VmReport::EarlyCheckFailure { .. } => RULES_RISKS,
             VmReport::Service(crate::vm::ServiceStatus::AwaitingShare(_)) => RULES_SWEEPS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }

@@ -20,7 +20,8 @@ const DEFAULT_FALL: u8 = 3;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmHealth {
     pub state: HealthState,
-    /// The failure that led to this state, or why the checks cannot be made. It may be empty.
+    /// The failure that led to this state. If that is unknown, the last failure or why the checks cannot be made. It
+    /// may be empty.
     pub reason: Arc<str>,
     /// When it entered this state.
     pub since: HybridTime,
@@ -32,6 +33,7 @@ pub struct VmHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthPolicy<'a> {
     pub checks: &'a [HealthCheck],
+    pub host: Option<&'a str>,
     pub every_ms: u64,
     pub timeout_ms: u64,
     pub grace_ms: u64,
@@ -44,6 +46,7 @@ impl VmSpec {
     pub fn health_policy(&self) -> HealthPolicy<'_> {
         HealthPolicy {
             checks: &self.checks,
+            host: self.check_host.as_deref(),
             every_ms: self.check_every_ms.unwrap_or(DEFAULT_EVERY_MS),
             timeout_ms: self.check_timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS),
             grace_ms: self.check_grace_ms.unwrap_or(DEFAULT_GRACE_MS),
@@ -107,6 +110,17 @@ impl VmDraft {
         } else {
             EventKind::Health(state, reason)
         })
+    }
+
+    /// It has no event, because most guests fail their first checks while they boot.
+    pub(super) fn early_failure_reported(&mut self, reason: &str, now: HybridTime) -> VmTransition {
+        let old = self.power.health.as_deref().cloned().unwrap_or(VmHealth { since: now, ..VmHealth::default() });
+        let reason = truncate_message(reason, EVENT_MESSAGE_BYTES_MAX);
+        if !is_checked(self) || old.state != HealthState::Unknown || old.reason == reason {
+            return VmTransition::Unchanged;
+        }
+        self.power.health = Some(Arc::new(VmHealth { reason, ..old }));
+        VmTransition::Observed
     }
 
     pub(super) fn restart_unhealthy(&mut self) -> VmTransition {

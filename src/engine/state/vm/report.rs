@@ -32,6 +32,7 @@ impl VmDraft {
             (VmReport::CloudInit(report), _) => Ok(self.power.cloud_init_reported(report)),
             (VmReport::Service(status), _) => Ok(self.service_reported(status)),
             (VmReport::Health { state, reason }, _) => Ok(self.health_reported(*state, reason, now)),
+            (VmReport::EarlyCheckFailure { reason }, _) => Ok(self.early_failure_reported(reason, now)),
             (VmReport::RestartUnhealthy, _) => Ok(self.restart_unhealthy()),
             (VmReport::EarlierProcessExited, _) if self.power.run.has_earlier_process => {
                 self.power.run.has_earlier_process = false;

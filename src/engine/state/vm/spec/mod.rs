@@ -210,6 +210,9 @@ spec_and_changes! {
         /// See [`VmSpec::restore_wait_ms`].
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub restore_after_ms: Option<u64> = None => Option<u64>,
+        /// The `Host` header of its HTTP checks; None is its address and the port.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub check_host: Option<String> = None => Option<String>,
     }
 
     /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.

@@ -13,6 +13,8 @@ use std::fmt;
 const SSH_KEYS_MAX: usize = 32;
 
 const CPU_MODEL_BYTES_MAX: usize = 64;
+/// The longest DNS name, with a port.
+const HOST_HEADER_BYTES_MAX: usize = 253 + ":65535".len();
 const NOTE_BYTES_MAX: usize = 1_024;
 
 pub(super) struct Note;
@@ -131,6 +133,37 @@ impl Syntax<String> for CpuModel {
 
     fn json(&self, model: &String) -> Value {
         model.as_str().into()
+    }
+}
+
+/// A name or an address, perhaps with a port. It goes into a request, where white space could add headers.
+pub(super) struct HostHeader;
+
+impl Syntax<String> for HostHeader {
+    fn form(&self) -> Form {
+        Form::new("HOST")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        Ok(word.text.to_owned())
+    }
+
+    fn check(&self, name: &str, host: &String) -> Result<(), Refusal> {
+        let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte);
+        if (1..=HOST_HEADER_BYTES_MAX).contains(&host.len()) && host.bytes().all(is_legal) {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!(
+            "invalid {name}=: give one name in ASCII, such as shop.example or localhost:8000, without a scheme or path"
+        )))
+    }
+
+    fn print(&self, host: &String, line: &mut Printer<'_>) -> fmt::Result {
+        line.text(host)
+    }
+
+    fn json(&self, host: &String) -> Value {
+        host.as_str().into()
     }
 }
 

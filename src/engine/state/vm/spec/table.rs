@@ -4,7 +4,8 @@ use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
 use super::serving::{Hosts, IDLE_MS, Origins, Ports};
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, MacAddress, NameList, Note, PortForwards, SshKeys, Uuid, ZeroIsOff,
+    CpuModel, HardwareVersion, HealthChecks, HostHeader, MacAddress, NameList, Note, PortForwards, SshKeys, Uuid,
+    ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
@@ -20,7 +21,7 @@ use crate::job::spec::syntax::Environment;
 use crate::labels::{Label, Labels};
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_SHARING, RULES_SNAPSHOTS,
+    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_MONITORING, RULES_RISKS, RULES_SHARING, RULES_SNAPSHOTS,
     RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
 use crate::user::names::UserNames;
@@ -473,6 +474,10 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .default_text("10m")
     .json_key("restore_after_ms")
     .dropped_by(TRIALS),
+    row("check-host", settable!(check_host, Clearable(HostHeader)), "the Host header of its http: checks")
+        .since(RULES_RISKS)
+        .default_text("its address and the port")
+        .json_key("check_host"),
     row(
         "fork",
         Storage::External { form: "VM/SNAPSHOT", is_settable: false },

@@ -65,7 +65,7 @@ fn each_heir_gets_its_attributes() {
             "CFGRTN-",
             "image cpus memory disk grace place firmware cdrom ssh-key check check-every check-timeout check-grace \
              check-rise check-fall snapshot-keep cpu-model hardware note display tpm secure-boot ejected boot-order \
-             disk-bus nic-model volume env cmd argv entrypoint user workdir pid1 mount reserve file os",
+             disk-bus nic-model volume env cmd argv entrypoint user workdir pid1 mount reserve file os check-host",
         ),
     ];
     let (source, _) = TABLE.with_every_attribute();
@@ -267,6 +267,8 @@ fn the_documented_default_memory_is_the_real_one() {
 #[test]
 fn the_documented_health_defaults_are_the_real_ones() {
     let docs = TABLE.docs().into_iter().filter(|doc| doc.name.starts_with("check-") || doc.name == "on-unhealthy");
+    // Its default is no constant.
+    let docs = docs.filter(|doc| doc.name != "check-host");
     let words: Vec<String> = docs.map(|doc| format!("{}={}", doc.name, doc.default.unwrap())).collect();
     assert_eq!(words.len(), 6);
     assert_eq!(spec(&words.join(" ")).health_policy(), VmSpec::default().health_policy());
