@@ -3,7 +3,7 @@
 use super::ACME_CHALLENGE;
 use super::guest_stream::{self, Direct};
 use super::pool::Pool;
-use super::protocol::{CONNECT_TIMEOUT, Decision, Obstacle, Question, Route, Verdict, Visitor};
+use super::protocol::{Decision, Obstacle, Question, Route, UPDATE_WAIT_MAX, Verdict, Visitor};
 use crate::link::{Call, is_cut};
 use crate::protocol::Credentials;
 use crate::proxy::{HTTP1, HTTP1_0, HTTP2, server_config};
@@ -187,7 +187,7 @@ impl Daemon {
     }
 
     pub(super) async fn connect(&self, visitor: &Visitor) -> Result<Box<dyn Stream>, Obstacle> {
-        match timeout(CONNECT_TIMEOUT + WAIT_MAX, self.try_to_connect(visitor)).await {
+        match timeout(UPDATE_WAIT_MAX + WAIT_MAX, self.try_to_connect(visitor)).await {
             Ok(Ok(connected)) => connected,
             Ok(Err(_)) | Err(_) => Err(Obstacle::NodeUnreachable),
         }

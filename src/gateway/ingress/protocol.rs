@@ -3,8 +3,11 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The longest that the daemon takes to wake a VM and connect to it.
+/// The longest that the daemon takes to wake a VM and connect to it, unless the VM is being updated.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest in any case. With default checks, an update may take 150 s to fail, and as long to check its rollback.
+/// Each of the two also stops the VM, takes a snapshot and boots.
+pub const UPDATE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// A connection to a guest ends after this long without data.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The path under every name to which the dashboard returns a browser.

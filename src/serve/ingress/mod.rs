@@ -5,6 +5,7 @@ mod certificates;
 mod issuance;
 mod listeners;
 mod relay;
+mod wait_limit;
 
 pub(crate) use certificates::Certificates;
 pub(crate) use relay::Relay;

@@ -3,6 +3,7 @@
 //! Between nodes, a channel begins with the sender's position in the log, the VM's number and the port. The answer is
 //! one byte.
 
+use super::wait_limit;
 use blixard_engine::local::{Awake, GuestAccess};
 use blixard_engine::{Engine, until};
 use blixard_engine_agent::{Agent, GuestConnection};
@@ -10,7 +11,7 @@ use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::vm::visitors::{holds_visitors, startup_deadline_ms};
 use blixard_engine_state::{ActualState, NodeId, Vm, VmId};
 use blixard_gateway::fair_share::{FairShare, Slot};
-use blixard_gateway::ingress::protocol::{CONNECT_TIMEOUT, Obstacle, SILENCE_TIMEOUT};
+use blixard_gateway::ingress::protocol::{Obstacle, SILENCE_TIMEOUT};
 use blixard_ninep::identity::Identity;
 use blixard_peers::Service;
 use blixard_peers::connect::open_channel;
@@ -28,8 +29,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const CONNECTIONS_MAX: usize = 2_048;
 /// For a connection to a running guest, and for another node's request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a request waits for the VM's node, whose daemon may be restarting. No event says when it listens again.
-const NODE_WAIT_MAX: Duration = CONNECT_TIMEOUT.saturating_sub(Duration::from_secs(5));
+/// The daemon of the VM's node may be restarting. No event says when it listens again.
 const NODE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 /// Nor does one say when the server in a guest that has just started listens.
 const SERVER_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
@@ -98,24 +98,27 @@ impl Relay {
         until(&self.engine, || self.engine.state().seq() >= seq).await;
     }
 
-    /// Wakes the VM if it sleeps, and waits for it or its node if they are restarting.
+    /// Wakes the VM if it sleeps, and waits for it or its node if they are restarting. Visitors that wait
+    /// count against the limit of connections.
     pub(super) async fn open(&self, id: VmId, port: u16) -> Result<Opened, Obstacle> {
-        let began = Instant::now();
-        let mut backoff = NODE_RETRY_BACKOFF;
         let slot = self.connections.take(id).ok_or(Obstacle::TooBusy)?;
+        let (mut backoff, mut last_obstacle) = (NODE_RETRY_BACKOFF, Obstacle::NoAnswer);
         let wait_for_node = async {
             loop {
                 match self.follow_vm(id, port).await {
-                    Err(Obstacle::NodeUnreachable) if !self.is_lost(id) && began.elapsed() < NODE_WAIT_MAX => {}
+                    Err(obstacle @ Obstacle::NodeUnreachable) if !self.is_lost(id) => last_obstacle = obstacle,
                     outcome => return outcome,
                 }
                 sleep(backoff.next_delay()).await;
             }
         };
-        let (guest, vm, awake) = match timeout(CONNECT_TIMEOUT, wait_for_node).await {
-            Ok(followed) => followed?,
-            Err(_) if self.holds_visitors(id) => return Err(Obstacle::NotRunning),
-            Err(_) => return Err(Obstacle::NoAnswer),
+        let until_updating = |wanted| until(&self.engine, move || self.is_updating(id) == wanted);
+        let (guest, vm, awake) = tokio::select! {
+            biased;
+            followed = wait_for_node => followed?,
+            () = wait_limit::reached(until_updating) => {
+                return Err(if self.holds_visitors(id) { Obstacle::NotRunning } else { last_obstacle });
+            }
         };
         Ok(Opened { guest, claim: Claim { vm, _held: (slot, awake) } })
     }
@@ -152,6 +155,12 @@ impl Relay {
     fn holds_visitors(&self, id: VmId) -> bool {
         let state = self.engine.state();
         state.vms.get(id).is_some_and(|vm| holds_visitors(vm, &state))
+    }
+
+    fn is_updating(&self, id: VmId) -> bool {
+        let state = self.engine.state();
+        let update = state.vms.get(id).and_then(|vm| vm.operations.update());
+        update.is_some_and(|update| update.has_interrupted_service())
     }
 
     /// True if the server in this node's guest has yet to listen. Another node has done that waiting itself.

@@ -456,6 +456,11 @@ mod soak {
         }
 
         #[test]
+        fn a_visitor_waits_for_an_update_with_default_checks_and_its_rollback() {
+            run(with_ingress, 1, "update-visitors");
+        }
+
+        #[test]
         fn the_logs_of_a_failed_update_are_copied_through_another_node() {
             run(local, 2, "remote-logs");
         }
