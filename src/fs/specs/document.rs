@@ -17,6 +17,28 @@ pub(super) struct Document {
     /// False for `diff`.
     pub(super) is_applied: bool,
     pub(super) prunes: bool,
+    pub(super) up: Option<UpOptions>,
+}
+
+/// The attributes that go with `up=yes`.
+pub(super) struct UpOptions {
+    /// The one VM whose line is due.
+    pub(super) turn: Option<String>,
+    pub(super) permits_protected: bool,
+}
+
+impl UpOptions {
+    fn parse(options: &Attributes<'_>) -> Result<Option<UpOptions>, Refusal> {
+        let turn = options.text("turn").map(str::to_owned);
+        let permits_protected = options.parsed("protected", yes_no::parse)? == Some(true);
+        if options.parsed("up", yes_no::parse)? == Some(true) {
+            return Ok(Some(UpOptions { turn, permits_protected }));
+        }
+        if turn.is_some() || permits_protected {
+            return Err(Refusal::invalid("invalid last line: turn= and protected= need up=yes"));
+        }
+        Ok(None)
+    }
 }
 
 impl Document {
@@ -32,8 +54,13 @@ impl Document {
         let lines = blixard_text::continuation::parse(objects)?;
         let last = attrs::parse_line(last)?;
         let (verb, options) = last.split_first().ok_or_else(|| Refusal::invalid("invalid spec file: it is empty"))?;
-        let prunes = Attributes::new(options, &["prune"], &verb.key)?.parsed("prune", yes_no::parse)? == Some(true);
-        let mut document = Document { is_applied: verb.key == "apply", prunes, ..Document::default() };
+        let options = Attributes::new(options, &["prune", "up", "turn", "protected"], &verb.key)?;
+        let prunes = options.parsed("prune", yes_no::parse)? == Some(true);
+        let up = UpOptions::parse(&options)?;
+        if prunes && up.is_some() {
+            return Err(Refusal::invalid("invalid prune: it does not go with up=yes; prune afterwards"));
+        }
+        let mut document = Document { is_applied: verb.key == "apply", prunes, up, ..Document::default() };
         for line in lines {
             let number = line.number;
             document.add(line).map_err(|refusal| refused_at(format_args!("line {number}"), &refusal))?;

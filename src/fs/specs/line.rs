@@ -3,6 +3,7 @@
 use blixard_engine_state::Command;
 use blixard_text::{Attr, Refusal, message, typography, unexpanded};
 
+#[derive(Clone)]
 pub(super) struct Line {
     pub(super) number: usize,
     pub(super) name: String,

@@ -8,6 +8,7 @@ mod kinds;
 mod line;
 mod plan;
 mod storage;
+mod up;
 mod vm;
 
 use crate::access::open_quota::QuotaGuard;
@@ -32,6 +33,8 @@ pub(crate) const USAGE: &str = "\
 diff              # only show the changes
 apply             # make them; if a line is refused, nothing is changed
 apply prune=yes   # also delete the objects of the file's set that it no longer has; diff takes it too
+apply up=yes      # leave existing VMs as they are, and list each VM's turn; diff takes it too, and protected=yes
+apply up=yes turn=NAME   # apply only this VM's line, in one transaction with the update that a container then needs
 # A spec file has lines such as `vm name=web image=debian`, with the attributes of that kind's `new`. The kinds are
 # user, pool, queue, storage, volume, hostdev, vm, plan and hook. `set name=NAME` puts the objects it creates in a set.
 ";
@@ -141,8 +144,7 @@ impl Sink for Apply {
         let text = std::mem::take(&mut self.text);
         let open = self.open.clone();
         open.server.engine().sync().await?;
-        let plan =
-            blocking::run(move || Plan::new(&open, &Document::parse(&text)?)).await.map_err(Refusal::fault)??;
+        let plan = blocking::run(move || plan(&open, &text)).await.map_err(Refusal::fault)??;
         if !plan.is_applied {
             self.shown_deletions = plan.deletions;
         } else if self.shown_deletions.take().zip(plan.deletions).is_some_and(|(shown, now)| shown != now) {
@@ -166,6 +168,14 @@ impl Sink for Apply {
             true => Ok(()),
             false => Err(unfinished()),
         }
+    }
+}
+
+fn plan(open: &OpenContext, text: &[u8]) -> Result<Plan, Refusal> {
+    let document = Document::parse(text)?;
+    match &document.up {
+        Some(options) => up::plan(open, &document, options),
+        None => Plan::new(open, &document),
     }
 }
 

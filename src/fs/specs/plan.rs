@@ -9,13 +9,13 @@ use super::line::{Commands, Line, refused_at};
 use crate::core::handles::OpenContext;
 use blixard_api::report::{LOSS_PREFIX, NOTE_PREFIX, WARNING_PREFIX};
 use blixard_engine_state::attr_table::AttributeDoc;
-use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State, storage};
-use blixard_risks::{Object, Write, added_risks, losses_of, warning_line};
+use blixard_engine_state::{ActualState, Command, Declaration, ObjectKind, State, Vm, storage};
+use blixard_risks::{Object, Remark, Write, added_risks, losses_of, warning_line};
 use blixard_text::{Refusal, escaped, unexpanded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Plan {
     /// They precede the steps, each in an entry of its own. If the steps fail, what they have stored expires.
     pub(super) uploads: Vec<Command>,
@@ -28,27 +28,36 @@ pub(super) struct Plan {
 }
 
 /// Commands that must take effect together.
+#[derive(Clone)]
 pub(super) struct Step {
     /// What an error names.
     pub(super) origin: String,
     pub(super) commands: Vec<Command>,
 }
 
-struct Planner<'a> {
-    open: &'a OpenContext,
+#[derive(Clone)]
+pub(super) struct Planner<'a> {
+    pub(super) open: &'a OpenContext,
     document: &'a Document,
     /// The full name of the document's set.
     set: Option<String>,
     before: Arc<State>,
-    after: Arc<State>,
+    pub(super) after: Arc<State>,
     docs: BTreeMap<ObjectKind, Vec<AttributeDoc>>,
-    plan: Plan,
+    pub(super) plan: Plan,
 }
 
-struct Item<'a> {
+pub(super) struct Item<'a> {
     kind: &'static Kind,
     line: &'a Line,
-    commands: Commands,
+    pub(super) commands: Commands,
+}
+
+/// Who restarts a VM for the changes that need it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Restart {
+    ByUser,
+    ByUpdate,
 }
 
 /// Selects the commands that are due.
@@ -56,29 +65,8 @@ type Phase = fn(&Commands) -> &[Command];
 
 impl Plan {
     pub(super) fn new(open: &OpenContext, document: &Document) -> Result<Plan, Refusal> {
-        let before = open.server.engine().state();
-        let set = document.set.as_ref().map(|set| before.full_set_name(&open.caller.user, set));
-        let plan =
-            Plan { is_applied: document.is_applied, deletions: document.prunes.then(Vec::new), ..Plan::default() };
-        let docs = KINDS.iter().map(|kind| (kind.table.entity, kind.table.attributes())).collect();
-        let mut planner = Planner { open, document, set, after: before.clone(), before, docs, plan };
-        let items = planner.run_all()?;
-        // Comparing every object is slow, and finds nothing in a plan without steps.
-        let has_changes = !planner.plan.steps.is_empty();
-        let mut other_sets = BTreeSet::new();
-        for Item { kind, line, commands } in items {
-            if has_changes {
-                planner.describe(kind, line);
-            }
-            commands.warnings.iter().for_each(|warning| planner.warn(warning));
-            commands.comments.iter().for_each(|comment| planner.say(&format!("# {comment}")));
-            if planner.set.is_none() {
-                other_sets.extend(set_of(&planner.after, kind, &line.name).map(str::to_owned));
-            }
-        }
-        for set in other_sets {
-            planner.say(&format!("# the set {set} can still prune objects of this file; a 'set' line takes them over"));
-        }
+        let mut planner = Planner::new(open, document, open.server.engine().state());
+        planner.declare_all(|_, _| true)?;
         if document.prunes {
             KINDS.iter().rev().try_for_each(|kind| planner.prune(kind))?;
         }
@@ -88,11 +76,54 @@ impl Plan {
 }
 
 impl<'a> Planner<'a> {
-    fn run_all(&mut self) -> Result<Vec<Item<'a>>, Refusal> {
+    pub(super) fn new(open: &'a OpenContext, document: &'a Document, before: Arc<State>) -> Planner<'a> {
+        let set = document.set.as_ref().map(|set| before.full_set_name(&open.caller.user, set));
+        let plan =
+            Plan { is_applied: document.is_applied, deletions: document.prunes.then(Vec::new), ..Plan::default() };
+        let docs = KINDS.iter().map(|kind| (kind.table.entity, kind.table.attributes())).collect();
+        Planner { open, document, set, after: before.clone(), before, docs, plan }
+    }
+
+    /// Plans and reports the lines that are due.
+    pub(super) fn declare_all(&mut self, is_due: impl Fn(&Kind, &Line) -> bool) -> Result<(), Refusal> {
+        let items = self.run_all(is_due)?;
+        // Comparing every object is slow, and finds nothing in a plan without steps.
+        let has_changes = !self.plan.steps.is_empty();
+        let mut other_sets = BTreeSet::new();
+        for Item { kind, line, commands } in items {
+            if has_changes {
+                self.describe(kind, line, Restart::ByUser);
+            }
+            commands.warnings.iter().for_each(|warning| self.warn(warning));
+            commands.comments.iter().for_each(|comment| self.say(&format!("# {comment}")));
+            if self.set.is_none() {
+                other_sets.extend(set_of(&self.after, kind, &line.name).map(str::to_owned));
+            }
+        }
+        for set in other_sets {
+            self.say(&format!("# the set {set} can still prune objects of this file; a 'set' line takes them over"));
+        }
+        Ok(())
+    }
+
+    /// Plans one line by itself. That adds at most one step.
+    pub(super) fn declare<'l>(&mut self, kind: &'static Kind, line: &'l Line) -> Result<Item<'l>, Refusal> {
+        let item = self.item(kind, line)?;
+        self.add_uploads(&item)?;
+        self.run(&item, &item.commands.first)?;
+        Ok(item)
+    }
+
+    fn run_all(&mut self, is_due: impl Fn(&Kind, &Line) -> bool) -> Result<Vec<Item<'a>>, Refusal> {
         let mut items = Vec::new();
         let mut refused = Vec::new();
         for kind in &KINDS {
-            let same_kind = self.items(kind)?;
+            let mut same_kind = Vec::new();
+            for (other, line) in &self.document.lines {
+                if other.word() == kind.word() && is_due(kind, line) {
+                    same_kind.push(self.item(kind, line)?);
+                }
+            }
             for item in &same_kind {
                 self.add_uploads(item)?;
             }
@@ -107,14 +138,9 @@ impl<'a> Planner<'a> {
         Ok(items)
     }
 
-    fn items(&self, kind: &'static Kind) -> Result<Vec<Item<'a>>, Refusal> {
-        let request = self.open.request(&self.after);
-        let mut items = Vec::new();
-        for (_, line) in self.document.lines.iter().filter(|(other, _)| other.word() == kind.word()) {
-            let commands = (kind.commands)(&request, line).map_err(|refusal| line.refusal(refusal))?;
-            items.push(Item { kind, line, commands });
-        }
-        Ok(items)
+    fn item<'l>(&self, kind: &'static Kind, line: &'l Line) -> Result<Item<'l>, Refusal> {
+        let commands = (kind.commands)(&self.open.request(&self.after), line);
+        Ok(Item { kind, line, commands: commands.map_err(|refusal| line.refusal(refusal))? })
     }
 
     fn add_uploads(&mut self, item: &Item<'_>) -> Result<(), Refusal> {
@@ -173,25 +199,29 @@ impl<'a> Planner<'a> {
     }
 
     /// A refusal leaves the copy as it was.
-    fn rehearse(&mut self, commands: &[Command]) -> Result<(), Refusal> {
+    pub(super) fn rehearse(&mut self, commands: &[Command]) -> Result<(), Refusal> {
+        self.after = self.state_after(commands)?.into();
+        Ok(())
+    }
+
+    pub(super) fn state_after(&self, commands: &[Command]) -> Result<State, Refusal> {
         let mut state = State::clone(&self.after);
         for command in commands {
             state.rehearse(self.open.server.node(), self.open.principal(), command.clone())?;
         }
-        self.after = state.into();
-        Ok(())
+        Ok(state)
     }
 
-    fn say(&mut self, line: &str) {
+    pub(super) fn say(&mut self, line: &str) {
         self.plan.report.extend([&escaped(line), "\n"]);
     }
 
-    fn warn(&mut self, warning: &str) {
+    pub(super) fn warn(&mut self, warning: &str) {
         self.say(&format!("{WARNING_PREFIX}{warning}"));
     }
 
     /// Adds the losses of all steps, and the risks that they add.
-    fn report_losses(&mut self) {
+    pub(super) fn report_losses(&mut self) {
         let (before, after, user) = (&*self.before, &*self.after, &self.open.caller.user);
         let mut seen = BTreeSet::new();
         let mut lines = Vec::new();
@@ -205,9 +235,8 @@ impl<'a> Planner<'a> {
             // The advice for a hook already has this risk.
             remarks.retain(|remark| remark.name != "hook-without-secret");
             for remark in remarks {
-                let prefix = if remark.is_loss { LOSS_PREFIX } else { NOTE_PREFIX };
                 if seen.insert(remark.message.clone()) {
-                    lines.push(format!("{prefix}{}", remark.message));
+                    lines.push(remark_line(&remark));
                 }
             }
         }
@@ -255,7 +284,7 @@ impl<'a> Planner<'a> {
         (!changes.is_empty()).then(|| format!("change {} {name}: {changes}", kind.word()))
     }
 
-    fn describe(&mut self, kind: &Kind, line: &Line) {
+    pub(super) fn describe(&mut self, kind: &Kind, line: &Line, restart: Restart) {
         let name = line.name.as_str();
         let Some(text) = self.change_since(&self.before, kind, name) else { return };
         self.say(&text);
@@ -274,7 +303,7 @@ impl<'a> Planner<'a> {
         {
             self.say(&format!("# vm {name} leaves its changes outside volumes behind; image={image} returns to them"));
         }
-        if let Some(advice) = advice(&self.after, kind, name) {
+        if let Some(advice) = advice(&self.after, kind, name, restart) {
             self.say(&format!("# {} {name} {advice}", kind.word()));
         }
     }
@@ -299,6 +328,11 @@ impl<'a> Planner<'a> {
         }
         Ok(())
     }
+}
+
+pub(super) fn remark_line(remark: &Remark) -> String {
+    let prefix = if remark.is_loss { LOSS_PREFIX } else { NOTE_PREFIX };
+    format!("{prefix}{}", remark.message)
 }
 
 fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str> {
@@ -349,16 +383,23 @@ fn replaced_image(before: &State, after: &State, name: &str) -> Option<String> {
     (old.boot.is_container() && old.spec.image != after.vms.named(name)?.spec.image).then(|| old.spec.image.clone())
 }
 
+pub(super) fn restart_advice(state: &State, vm: &Vm) -> Option<String> {
+    let mut running = vm.effective_spec().clone();
+    running.disk_bytes = vm.disk_to_grow().or(running.disk_bytes);
+    let changes = running.pending_changes(&vm.spec, state.rules())?;
+    Some(format!("needs a restart for {changes}"))
+}
+
 /// What the user has yet to do for a changed object.
-fn advice(state: &State, kind: &Kind, name: &str) -> Option<String> {
+fn advice(state: &State, kind: &Kind, name: &str, restart: Restart) -> Option<String> {
     match kind.table.entity {
         ObjectKind::Vm => {
             let vm = state.vms.named(name)?;
-            let mut running = vm.effective_spec().clone();
-            running.disk_bytes = vm.disk_to_grow().or(running.disk_bytes);
-            let restart = running
-                .pending_changes(&vm.spec, state.rules())
-                .map(|changes| format!("needs a restart for {changes}"));
+            // Until its update has ended, a VM also has the warnings about its pending settings.
+            if restart == Restart::ByUpdate {
+                return None;
+            }
+            let restart = restart_advice(state, vm);
             let orphan =
                 state.users.named(&vm.owner).is_none().then(|| format!("belongs to '{}', who is not a user", vm.owner));
             let warning = warning_line(state, Object::Vm(vm)).map(|warning| format!("has a warning: {warning}"));

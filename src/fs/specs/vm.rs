@@ -68,8 +68,7 @@ pub(super) fn commands(request: &RequestContext<'_>, line: &Line) -> Result<Comm
 fn keep_image(state: &State, vm: &Vm, name: &str, attrs: &mut [Attr]) -> Option<String> {
     let given = attrs.iter_mut().find(|attr| attr.key == "image")?.value.as_mut()?;
     let own = vm.spec.image.as_str();
-    // Nothing records which image such a VM was saved with.
-    let has_stand_in = [RESTORED_CONTAINER, RESTORED_DISK].contains(&own) && *given != own;
+    let has_stand_in = has_stand_in_image(vm) && *given != own;
     if !has_stand_in && !state.images.is_replaced_version(own, given.as_str()) {
         return None;
     }
@@ -82,6 +81,11 @@ fn keep_image(state: &State, vm: &Vm, name: &str, attrs: &mut [Attr]) -> Option<
         (false, false) => format!("keeps image={own}; '{given}' is newer, but only a new VM can take it"),
     };
     Some(format!("vm {name} {comment}"))
+}
+
+/// True for a restored VM of which nothing records the image that it was saved with.
+pub(super) fn has_stand_in_image(vm: &Vm) -> bool {
+    [RESTORED_CONTAINER, RESTORED_DISK].contains(&vm.spec.image.as_str())
 }
 
 /// Those of another user's VM are left out, so that no outcome depends on a guess of their contents.
