@@ -94,6 +94,11 @@ pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), 
     }
 }
 
+/// As `image import --update NAME`. Returns the word for the outcome.
+pub(super) async fn pull(client: &Cluster, name: &str) -> Result<&'static str, Failure> {
+    Import { name: name.to_owned(), words: Vec::new(), update: true }.import_or_update(client).await
+}
+
 /// The command that gets an image which the cluster lacks. `image` may be another tool's name, such as `nginx:1.27`.
 pub(super) async fn import_advice(client: &Cluster, image: &str) -> String {
     if image == tiny::NAME || is_in_catalogue(client, image).await {
@@ -220,16 +225,21 @@ impl Import {
     }
 
     async fn run(&self, client: &Cluster) -> Result<(), Failure> {
+        print(format!("{}\n", self.import_or_update(client).await?).as_bytes())
+    }
+
+    /// Returns the word for the outcome.
+    async fn import_or_update(&self, client: &Cluster) -> Result<&'static str, Failure> {
         let own = directory(&self.name)?;
         let old = if self.is_update() { client.find::<Image>(&own).await? } else { None };
         // An image that is new, or whose last import has failed, needs an ordinary one.
         let Some(old) = old.filter(|old| old.state != ImageState::Failed) else {
             self.import(client, &own, None).await?;
-            return print(b"ready\n");
+            return Ok("ready");
         };
         self.import(client, &directory(&name::of_update(&self.name))?, Some(&old)).await?;
         let new: Image = client.view(&own).await?;
-        print(if new.sha256 == old.sha256 { b"unchanged\n" } else { b"updated\n" })
+        Ok(if new.sha256 == old.sha256 { "unchanged" } else { "updated" })
     }
 
     async fn import(&self, client: &Cluster, directory: &str, updated: Option<&Image>) -> Result<(), Failure> {

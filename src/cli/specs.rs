@@ -112,7 +112,7 @@ impl SpecFile {
         Ok(if report.lines().all(|line| line.starts_with('#')) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn read(&self) -> Result<Vec<u8>, Failure> {
+    pub(super) fn read(&self) -> Result<Vec<u8>, Failure> {
         self.read_with_files_in(self.path().parent().unwrap_or(Path::new("")))
     }
 
@@ -141,7 +141,7 @@ impl SpecFile {
         local_files::in_spec(&text, directory)
     }
 
-    /// Returns the node's report.
+    /// Returns the node's report. `verb` may have attributes.
     pub(super) async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
         let last = format!("\n{verb} prune={}\n", yes_no::print(self.prune));
         for chunk in text.chunks(file.write_max()).chain([last.as_bytes()]) {

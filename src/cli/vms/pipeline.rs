@@ -15,7 +15,7 @@ pub(super) const IN_FLIGHT_MAX: usize = 64;
 pub(super) struct Target {
     pub(super) vm: Vm,
     /// The same for its name and its number.
-    label: String,
+    pub(super) label: String,
     /// The labels of the VMs whose verbs must neither overtake its own nor be overtaken by it.
     pub(super) related: Vec<String>,
 }

@@ -1,8 +1,8 @@
 //! `blixard update`.
 
-use super::logs::indented_output;
 use super::pipeline::{Target, dependents_last};
 use super::power::Targets;
+use super::update_failure;
 use super::wait::{self, Deadline};
 use blixard_client::view::{self, VmState};
 use blixard_client::{Cluster, Error, Vm};
@@ -12,6 +12,7 @@ use blixard_command::text::parse_name;
 use blixard_command::warnings;
 use blixard_command::write::{self, Write};
 use clap::Args;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 #[derive(Debug, Clone, Args)]
@@ -24,6 +25,16 @@ pub struct Update {
     /// If the new version fails, take a snapshot of its state, and go back to the old version and its data
     #[arg(long)]
     rollback: bool,
+    /// Update even without a newer image, if settings such as env= wait for the next start
+    #[arg(long)]
+    settings: bool,
+    /// Update even a VM with protect=yes
+    #[arg(long)]
+    protected: bool,
+    /// Before the new version starts, also take a snapshot of this VM of its after=, such as its database
+    #[arg(long, value_name = "VM", value_parser = parse_name, value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["all", "tag"])]
+    snapshot: Vec<String>,
 }
 
 impl Update {
@@ -38,22 +49,41 @@ impl Update {
         all.extend(self.targets.group.select(client, pick).await?);
         write::confirm_all(client, all.iter().map(|target| Write::to_vm(&target.vm, &self.line())), None).await?;
 
+        add_indirect_predecessors(client, &mut all).await;
+
         let deadline = Deadline::after(self.targets.timeout);
-        let mut exit_code = ExitCode::SUCCESS;
+        let mut failed = BTreeSet::new();
         for target in dependents_last(all) {
-            if let Err(failure) = self.update(client, &target.vm, deadline).await {
+            if let Some(predecessor) = target.related.iter().find(|name| failed.contains(*name)) {
+                let name = &target.label;
+                print_error(format_args!(
+                    "VM {name} was skipped: it depends on {predecessor}, whose update has failed"
+                ));
+            } else if let Err(failure) = self.update(client, &target.vm, deadline).await {
                 print_error(failure);
-                exit_code = ExitCode::FAILURE;
+                failed.insert(target.label);
             }
         }
-        Ok(exit_code)
+        Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// The line for `call`.
+    /// The line for `call`. An older node takes it unless it has a newer option.
     fn line(&self) -> String {
-        let image = self.image.as_ref().map(|image| format!(" image={image}")).unwrap_or_default();
-        let rollback = if self.rollback { " rollback=yes" } else { "" };
-        format!("update{image}{rollback}")
+        let mut line = "update".to_owned();
+        if let Some(image) = &self.image {
+            line += &format!(" image={image}");
+        }
+        for (name, is_given) in
+            [("rollback", self.rollback), ("settings", self.settings), ("protected", self.protected)]
+        {
+            if is_given {
+                line += &format!(" {name}=yes");
+            }
+        }
+        if !self.snapshot.is_empty() {
+            line += &format!(" snapshot={}", self.snapshot.join(","));
+        }
+        line
     }
 
     async fn update(&self, client: &Cluster, vm: &Vm, deadline: Deadline) -> Result<(), Failure> {
@@ -61,40 +91,48 @@ impl Update {
         if self.targets.no_wait {
             return write::submit_to_vm(client, vm, &self.line()).await;
         }
+        // The verb reports a VM that cannot be read.
+        let before = vm.view().await.unwrap_or_default();
         let mut call = write::call_vm(client, vm, &self.line()).await?;
         let outcome = wait::with_phase(vm, deadline.run(warnings::wait(&mut call))).await;
         match outcome {
-            None => Err(Failure::Vm(format!("timed out: the update of VM {name} goes on; see 'blixard show {name}'"))),
-            Some(Err(error @ Error::Failed { .. })) if call.has_operation() => Err(explain(client, vm, error).await),
+            None => Err(update_failure::unfinished("timed out:", "update", name)),
+            Some(Err(error @ Error::Failed { .. })) if call.has_operation() => {
+                let Ok(status) = vm.view().await else { return Err(error.into()) };
+                Err(update_failure::explain(client, &before, &status).await.unwrap_or(error.into()))
+            }
             Some(Err(error @ Error::Connection { .. })) => {
-                Err(Failure::Vm(format!("{error}; the update of VM {name} goes on; see 'blixard show {name}'")))
+                Err(update_failure::unfinished(&format!("{error};"), "update", name))
             }
             Some(Err(error)) => Err(error.into()),
             Some(Ok(())) => {
                 let word = if call.has_operation() { "updated" } else { "unchanged" };
-                print(format!("{name} {word}\n").as_bytes())
+                print(format!("{name} {word}\n").as_bytes())?;
+                super::keep::warn_of_files_left_behind(client, vm).await;
+                Ok(())
             }
         }
     }
 }
 
-/// Says why the update has failed, with the last output of the new version and the way back.
-async fn explain(client: &Cluster, vm: &Vm, error: Error) -> Failure {
-    let Ok(status) = vm.view().await else { return error.into() };
-    let Some(reason) = &status.update_error else { return error.into() };
-    let name = status.label();
-    let mut message = format!("the update of VM {name} has failed: {reason}");
-    message.extend(indented_output(client, &format!("vms/{}/update-output", status.id)).await);
-    if let Some(snapshot) = &status.update_fallback {
-        let start = if status.state == VmState::Stopped { format!(" && blixard start {name}") } else { String::new() };
-        if status.state == VmState::Running {
-            message +=
-                &format!("\nThe failed version still gets visitors. 'blixard snapshot create {name}' saves its data.");
-        }
-        message += &format!(
-            "\nThis goes back to the old version, and discards what the VM has written since that snapshot:\n  \
-             blixard snapshot revert {name} {snapshot} --with-image{start}"
-        );
+/// A VM also depends on the `after=` of its `after=`, even through a VM that is not being updated.
+async fn add_indirect_predecessors(client: &Cluster, targets: &mut [Target]) {
+    if targets.len() < 2 {
+        return;
     }
-    Failure::Vm(message)
+    let mut direct = BTreeMap::from_iter(targets.iter().map(|target| (target.label.clone(), target.related.clone())));
+    for target in targets {
+        let (mut pending, mut all) = (target.related.clone(), BTreeSet::new());
+        while let Some(name) = pending.pop() {
+            if !direct.contains_key(&name) {
+                // A VM that is missing or hidden delays no start.
+                let other = client.vm(&name).view().await.unwrap_or_default();
+                direct.insert(name.clone(), other.spec.after().into_iter().map(str::to_owned).collect());
+            }
+            if all.insert(name.clone()) {
+                pending.extend(direct.get(&name).cloned().unwrap_or_default());
+            }
+        }
+        target.related = Vec::from_iter(all);
+    }
 }
