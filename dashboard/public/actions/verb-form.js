@@ -16,7 +16,7 @@ import { describeRecovery } from "./recover.js";
 
 const DESTRUCTIVE = [
   "kill", "delete", "revert", "remove-snapshot", "blank-disk", "cancel", "purge", "leave", "remove", "forget",
-  "disable",
+  "disable", "rollback",
 ];
 /** After these, the object's own page has nothing to show. */
 const FINAL = ["delete", "remove", "forget"];
@@ -24,6 +24,7 @@ const FINAL = ["delete", "remove", "forget"];
 /** @type {Fields} */
 export const VM_WARNINGS = {
   revert: "Everything written since the snapshot is lost, and a running guest is killed. Take a snapshot to keep it.",
+  rollback: "Its disk and volumes lose what was written since the update. A snapshot keeps the present state.",
   delete: "The first disk and all snapshots are deleted too. This cannot be undone.",
   "blank-disk": "The cluster stops looking for the disk, and the guest starts afresh.",
   "undo-recovery": "Nothing is deleted: what the VM has written since its recovery stays in new kept volumes.",

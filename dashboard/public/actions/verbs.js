@@ -20,6 +20,7 @@ const IMMEDIATE = ["start", "resume", "go", "undrain", "uncordon", "run", "verif
 /** @type {Fields} */
 const LABELS = {
   set: "Edit",
+  rollback: "Roll back",
   address: "Change address",
   bind: "Link to a sign-on account",
   unbind: "Unlink the sign-on account",

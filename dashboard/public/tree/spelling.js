@@ -12,12 +12,18 @@ const NOUNS = { ipam: "pool", backups: "plan", "jobs/queues": "queue", tofu: "wo
 
 /** The verbs that have a command of their own. @type {Record<string, Spelling | undefined>} */
 const SPELLINGS = {
-  ...Object.fromEntries(["start", "kill", "restart", "pause", "suspend", "resume"].map((verb) =>
+  ...Object.fromEntries(["start", "kill", "restart", "pause", "suspend", "resume", "rollback"].map((verb) =>
     [`vms ${verb}`, { command: verb, flags: {} }])),
   "vms stop": { command: "stop", flags: { grace: "--grace" } },
   "vms delete": { command: "delete", flags: { force: "--force", volumes: "--volumes" } },
   "vms set": { command: "set" },
-  "vms update": { command: "update", flags: { image: "--image", rollback: "--rollback" } },
+  "vms update": {
+    command: "update",
+    flags: {
+      image: "--image", rollback: "--rollback", settings: "--settings", protected: "--protected",
+      snapshot: "--snapshot",
+    },
+  },
   "vms snapshot": { command: "snapshot create", operands: ["name"], flags: { memory: "--memory" } },
   "vms revert": { command: "snapshot revert", operands: ["name"], flags: { "with-image": "--with-image" } },
   "vms remove-snapshot": { command: "snapshot delete", operands: ["name"], flags: {} },
@@ -32,7 +38,10 @@ const SPELLINGS = {
   },
 };
 /** These flags take no value. */
-const SWITCHES = ["--force", "--volumes", "--rollback", "--memory", "--with-image", "--host-off", "--mixed"];
+const SWITCHES = [
+  "--force", "--volumes", "--rollback", "--settings", "--protected", "--memory", "--with-image", "--host-off",
+  "--mixed",
+];
 
 /** @typedef {{operands: string[], assignments: Assignment[]}} Words */
 

@@ -99,7 +99,8 @@ function header(vm) {
   const subtitle = joined(vm.image, plural(Number(vm.cpus), "CPU"), size(vm.memory), vm.ip, vm.node);
   const badges = [badge(shownState(vm)), vm.health !== "unknown" && badge(vm.health), tagList(vm.tags)];
   const extra = vm.state === "running" && vm.guest === "ready" && vm.disk && forkButton(vm);
-  const featured = [...(VERBS_BY_STATE[vm.state] ?? ["start"]), ...(hasNewerImage(vm) ? ["update"] : []), "set"];
+  const versions = hasNewerImage(vm) ? ["update", "rollback"] : ["rollback"];
+  const featured = [...(VERBS_BY_STATE[vm.state] ?? ["start"]), ...versions, "set"];
   return pageHeader({ title: vmName(vm), badges, subtitle },
     vmVerbs(vm, featured, { extra, hasMenu: true, elsewhere: VERBS_IN_TABS }));
 }
@@ -113,7 +114,8 @@ function notices(vm) {
   return [
     troubles.map(([key, lead]) => notice(`${lead}: ${vm[key]}`, vm.state === "failed" ? "bad" : "warn")),
     vm["disk-missing"] && notice("Its disk is missing. Restore it under Backups, or give it up under Hardware."),
-    vm["update-fallback"] && vmVerbs(vm, [
+    vm["update-fallback"] && vm["rollback-to"] && notice("Choose Roll back to return to the old version.", "busy"),
+    vm["update-fallback"] && !vm["rollback-to"] && vmVerbs(vm, [
       { verb: "revert", label: "Go back", initial: { name: vm["update-fallback"], "with-image": "yes" } },
     ]),
     vm.update && notice(`It is being updated: ${vm.update}.`, "busy"),
