@@ -25,11 +25,12 @@ before-update-1 before-update-2 failed-update-3
 $ release deaf --update; blixard update web 2>$SCRATCH/failure; cat $SCRATCH/failure; blixard image prune >/dev/null
 blixard: the update of VM web has failed: its check fails: http:80...
   waiting for a licence server
-The failed version still gets visitors. 'blixard snapshot create web' saves its data.
-This goes back to the old version, and discards what the VM has written since that snapshot:
-  blixard snapshot revert web before-update-4 --with-image
+The failed version still gets visitors.
+This saves its state, and goes back to the old version with its settings and data:
+  blixard rollback web
 [exit 1 0]
-$ eval "$(tail -n 1 $SCRATCH/failure)"; ask; lost_rows
+$ eval "$(tail -n 1 $SCRATCH/failure)" 2>/dev/null; ask; lost_rows
+web rolled back
 two
 
 # The daemon dies at each step of an update and of its rollback.
@@ -40,9 +41,9 @@ $ crash_at 'checking the old version'; eventually has_ended; value vms/web updat
 its check fails: ...; it was rolled back ...
 two
 
-# A later update that is done removes the snapshots of all those.
+# A later update that is done removes the snapshots of all those, except that of the verb `rollback`.
 $ release three --update; blixard update web --rollback; ask; lost_rows; snapshots; fails grep update vms/web/status
 web updated
 three
-before-update-7
+before-rollback-5 before-update-8
 $ stop_writing; clean_up
