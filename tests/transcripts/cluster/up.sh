@@ -6,7 +6,7 @@ create vm web
 create vm db
 db healthy
 web healthy
-$ versions() { value vms/web version; value vms/db version; }; before=$(versions); up; [ "$(versions)" = "$before" ]
+$ entries() { { echo from=1 >&0; cat; } <>log | grep -c user=root; }; before=$(entries); up; [ $(entries) = $before ]
 nothing to do
 
 # A good version.
