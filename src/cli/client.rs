@@ -191,6 +191,9 @@ pub(super) enum ClientCommand {
     Diff(specs::SpecFile),
     /// Create and change objects so that they match a spec file
     Apply(specs::Apply),
+    /// Apply a spec file, start its VMs and update its containers in order, and roll back one that fails
+    #[command(arg = crate::yes::flag())]
+    Up(vms::up::Up),
     /// Change a VM's attributes in $VISUAL or $EDITOR
     Edit(super::edit::Edit),
     #[command(skip)]
@@ -348,6 +351,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Export { objects } => specs::export(client, objects).await,
         ClientCommand::Diff(file) => return file.diff(client).await,
         ClientCommand::Apply(apply) => apply.run(client).await,
+        ClientCommand::Up(up) => return up.run(client).await,
         ClientCommand::Edit(edit) => edit.run(client).await,
         ClientCommand::Ssh(ssh) => ssh.run(client, &connection.as_arguments()?).await,
         ClientCommand::Inventory(inventory) => inventory.run(client, &connection.as_arguments()?).await,

@@ -17,11 +17,11 @@ Blixard runs virtual machines, containers and jobs on a cluster.
 
 VMs:      list show launch start stop restart update kill set edit rename delete
 Guests:   shell exec ssh cp logs console forward cpu share
-Copies:   snapshot clone fork migrate backup dump changes
+Copies:   snapshot rollback clone fork migrate backup dump changes
 Jobs:     run jobs wait cancel
 Objects:  image volume secret pool node user plan, each with 'list' and more
 Cluster:  status risks top dashboard whoami login context cluster doctor serve
-Files:    export diff apply for spec files; ls cat write mount for the tree
+Files:    export diff apply up for spec files; ls cat write mount for the tree
 
 'blixard COMMAND --help' explains a command, and 'blixard --help' lists all.
 --at NODE or $BLIXARD selects the node to connect to.

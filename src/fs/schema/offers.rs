@@ -21,6 +21,7 @@ const OFFERS: &[(&str, &str, &[&str], &str)] = &[
     ("vms", "delete", &["state=defined,stopped,failed,suspended", "!protect"], ""),
     ("vms", "delete", &["state=waiting,starting,running,paused,stopping,asleep", "!protect"], "force=yes"),
     ("vms", "update", &["state=running,failed", "service", "!update", "!protect"], ""),
+    ("vms", "rollback", &["rollback-to", "!update"], ""),
     ("vms", "address", &["state=defined,stopped,failed,waiting"], ""),
     ("vms", "snapshot", &[EXISTS, "disk", "node", "!migration", "!disk-from"], ""),
     ("vms", "revert remove-snapshot fork", &["snapshots"], ""),
