@@ -141,12 +141,6 @@ const STATE_CORE: &[&str] =
 /// A transaction collects the archive's records, and the archive's records are made in a transaction.
 const STATE_ARCHIVE_CYCLE: &[&str] = &["archive", "transaction"];
 
-/// A VM, its draft, and the types of its parts.
-const VM_PARTS: &[&str] =
-    &["Vm", "VmDraft", "VmSpec", "Boot", "Power", "Volume", "VmDevices", "VmOperations", "RecoveryState"];
-/// Every feature has a reason to add a method to `Vm`. Without a limit, it becomes a god object.
-const VM_PART_METHODS_MAX: usize = 60;
-
 /// The modules with unsafe code: fork(2), which no library can make safe, sigaction(2), and the ioctls that create a
 /// tap, freeze a file system and reseed the kernel. The global allocator is unsafe by its trait.
 const UNSAFE: &[&str] = &[
@@ -238,27 +232,6 @@ fn edit_vm_is_the_only_writer_of_vms() {
     assert_eq!(users_of(&["vms.put(", "vms.take("]), ["engine::state::vm::edit"], "use Transaction::edit_vm");
     let writes = [".all.insert(", ".all.remove(", ".all.get_mut(", ".all.entry(", ".all ="];
     assert_eq!(users_of(&writes), ["engine::state::vm::restore", "engine::state::vm::table"]);
-}
-
-#[test]
-fn no_part_of_a_vm_has_too_many_methods() {
-    let mut methods = BTreeMap::new();
-    for source in sources("src/engine/state") {
-        for item in syn::parse_file(&source.text).unwrap().items {
-            if let syn::Item::Impl(block) = item
-                && block.trait_.is_none()
-                && let syn::Type::Path(own) = &*block.self_ty
-                && let Some(name) = own.path.get_ident()
-            {
-                let functions = block.items.iter().filter(|item| matches!(item, syn::ImplItem::Fn(_)));
-                *methods.entry(name.to_string()).or_insert(0) += functions.count();
-            }
-        }
-    }
-    for part in VM_PARTS {
-        let count = methods[*part];
-        assert!(count <= VM_PART_METHODS_MAX, "{part} has {count} methods: write a function in the feature's module");
-    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ import { blixard } from "./support.js";
 /** @import { Page } from "playwright-core" */
 
 const PASSWORD = "it's a $ecret";
-const DATA = "/var/lib/postgresql/data";
+const DATA = "/var/lib/postgresql";
 
 /** @param {Page} page @param {string} name */
 async function openForm(page, name) {
@@ -42,7 +42,7 @@ async function launchWithSecretAndVolume(page) {
     psql -h db.blixard -U postgres -qAtc 'select 6 * 7'`;
   assert.equal(blixard("exec", "-n", "-e", `PGPASSWORD=${PASSWORD}`, "db", "--", "sh", "-c", query), "42");
   assert.match(blixard("exec", "-n", "db", "--", "cat", "/proc/mounts"), new RegExp(`^/dev/vd\\w ${DATA} ext4`, "m"));
-  assert.match(blixard("cat", "vms/db/status"), /^volumes db-data$/m);
+  assert.match(blixard("cat", "vms/db/status"), /^volumes db-postgresql$/m);
   await assertIsNowhere(page, "$ecret");
   blixard("kill", "db");
 }

@@ -11,10 +11,14 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
 /// Each has its title, its commands, and a kind after which they work too.
 const GROUPS: [(&str, &str, Option<&str>); 10] = [
-    ("VMs", "list show launch start stop restart update kill pause suspend resume set edit rename delete", Some("vm")),
+    (
+        "VMs",
+        "list show launch start stop restart update rollback kill pause suspend resume set edit rename delete",
+        Some("vm"),
+    ),
     ("Guests", "shell exec cpu share ssh cp console logs forward dial exportfs", Some("vm")),
-    ("Disks and moves", "snapshot clone fork migrate backup dump changes", Some("vm")),
-    ("Spec files", "export diff apply inventory", None),
+    ("Disks and moves", "snapshot clone fork migrate keep backup dump changes", Some("vm")),
+    ("Spec files", "export diff apply up inventory", None),
     ("Jobs", "run jobs wait cancel", None),
     (
         "Other objects; each has list, show, create and its verbs",

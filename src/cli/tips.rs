@@ -15,7 +15,7 @@ const IMPORT: &str = "'blixard image import docker://IMAGE' imports a container 
                       debian-12' a cloud image, and 'blixard image import FILE' a disk; --update gets a new version";
 const SET: &str = "'blixard set VM cpus=2 memory=2G' changes a VM, and 'blixard show VM' prints its settings";
 const DOCKER_IN_VM: &str = "run Docker in a VM for this; 'blixard image import FILE' takes the output of 'docker \
-                            save', and 'blixard apply FILE' creates several VMs from a spec file";
+                            save', and 'blixard up FILE' runs several VMs from a spec file";
 const ATTACH: &str = "'blixard vm attach VM VOLUME' attaches a volume, and 'blixard vm detach VM VOLUME' detaches it";
 const RUN_ONCE: &str = "'blixard run image=IMAGE \"COMMAND\" --follow' runs a command once and keeps nothing; \
                         'blixard cpu --image IMAGE' opens a shell in a temporary VM";
@@ -32,7 +32,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "search catalogue", CATALOGUE),
     ("", "audit", "'blixard cat log' prints the audit trail, and 'blixard sql' queries the history"),
     ("", "df du", "'blixard storage list' shows the space of each storage, and 'blixard node list' that of the nodes"),
-    ("", "build compose up down push", DOCKER_IN_VM),
+    ("", "build compose down push", DOCKER_IN_VM),
     ("", "container containers instance", "leave this word out, as in 'blixard list' or 'blixard stop VM'"),
     ("", "config", SET),
     ("", "upgrade", "'blixard update VM' gives a container the newest version of its image"),
@@ -46,7 +46,13 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "copy", "'blixard clone VM NAME' copies a VM, and 'blixard cp FILE VM:PATH' a file"),
     ("", "file scp", "'blixard cp FILE VM:PATH' copies a file in, and 'blixard cp VM:PATH FILE' out"),
     ("", "move mv", "'blixard migrate VM NODE' moves a VM, and 'blixard rename VM NAME' renames it"),
-    ("", "rollback revert", "'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot"),
+    (
+        "",
+        "revert",
+        "'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot, and 'blixard rollback VM' undoes an update",
+    ),
+    ("rollback", ANY, "'rollback' undoes an update; 'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot"),
+    ("up", "-d --detach", "leave it out: the VMs keep running after the command"),
     ("", "snapshots listsnapshot", "'blixard snapshot list VM' lists a VM's snapshots"),
     ("", "commit template", "'blixard image import NAME from=VM/SNAPSHOT' makes an image of a snapshot"),
     ("", "save vzdump", "'blixard backup create VM DIR' saves a VM, and 'blixard backup restore DIR' restores it"),

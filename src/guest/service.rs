@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use blixard_ninep::client::{ClientError, ClientFile};
-use blixard_text::attrs::{parse_words, quote};
-use blixard_text::hex;
+use blixard_text::attrs::{Attr, parse_words, quote};
+use blixard_text::{hex, one_line};
 
 use crate::container::{ContainerConfig, decode_entries, encode_entries};
 
@@ -22,6 +22,9 @@ pub const RESTORED_SYSTEM: &str = "restored";
 pub const FORGET_SHARE_ARGUMENT: &str = "forget-share";
 pub const BLOCK_BYTES: usize = 4096;
 pub const FRAME_BYTES_MAX: usize = 64 << 10;
+/// The limits of [`RunningService::unmounted_data`].
+pub const UNMOUNTED_DIRS_MAX: usize = 8;
+const UNMOUNTED_PATH_BYTES_MAX: usize = 256;
 const LINE_BYTES_MAX: u32 = 32 << 10;
 /// It allows for a guest that is writing to a slow disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -143,14 +146,60 @@ pub enum Message {
     /// Requests the disk of [`Settings::system`].
     Image,
     /// Requests an empty ext4 file system of this size. busybox cannot create one with a journal.
-    FileSystem { bytes: u64 },
+    FileSystem {
+        bytes: u64,
+    },
     /// The entry point starts when the share with `--keep` has returned to this directory.
     AwaitingShare(String),
-    /// The entry point runs. It is steady once it has outlasted its first moments. `with_data` are those of
-    /// [`Settings::unmounted`] that are not empty.
-    Running { is_steady: bool, with_data: Vec<String> },
+    Running(RunningService),
     /// The guest waits for the host to power it off.
     Failed(String),
+}
+
+/// The status of an entry point that runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RunningService {
+    /// It has outlasted its first moments.
+    pub is_steady: bool,
+    /// Those of [`Settings::unmounted`] that are not empty.
+    pub with_data: Vec<String>,
+    /// The directories with files that another image would lack. None before the guest's first scan, and from an older
+    /// guest. An older host takes them for `with_data`, of which it keeps only the image's `VOLUME`s.
+    pub unmounted_data: Option<Vec<String>>,
+}
+
+impl RunningService {
+    fn print(&self) -> String {
+        let mut line = format!("steady={}", self.is_steady);
+        line.extend(self.with_data.iter().map(|path| format!(" data={}", quote(path))));
+        if let Some(dirs) = &self.unmounted_data {
+            line += " scanned";
+            line.extend(dirs.iter().map(|path| format!(" unmounted={}", quote(path))));
+        }
+        line + "\n"
+    }
+
+    /// Drops what no honest guest sends.
+    fn parse(is_steady: bool, words: impl Iterator<Item = Attr>) -> RunningService {
+        let mut service = RunningService { is_steady, ..RunningService::default() };
+        for word in words {
+            match (word.key.as_str(), word.value, &mut service.unmounted_data) {
+                ("data", Some(path), _) => service.with_data.push(path),
+                ("scanned", _, dirs) => *dirs = Some(Vec::new()),
+                ("unmounted", Some(path), Some(dirs)) if is_reportable(&path) && dirs.len() < UNMOUNTED_DIRS_MAX => {
+                    dirs.push(path);
+                }
+                _ => {}
+            }
+        }
+        service
+    }
+}
+
+/// Whether [`RunningService::unmounted_data`] may have this path, which users see in a list with commas.
+pub fn is_reportable(path: &str) -> bool {
+    let is_printable = one_line(path) == path && !path.contains(',');
+    path.starts_with('/') && path != "/" && path.len() <= UNMOUNTED_PATH_BYTES_MAX && is_printable
 }
 
 impl Message {
@@ -160,10 +209,7 @@ impl Message {
             Message::Image => "image\n".to_owned(),
             Message::FileSystem { bytes } => format!("file-system={bytes}\n"),
             Message::AwaitingShare(path) => format!("awaiting-share={}\n", quote(path)),
-            Message::Running { is_steady, with_data } => {
-                let paths = String::from_iter(with_data.iter().map(|path| format!(" data={}", quote(path))));
-                format!("steady={is_steady}{paths}\n")
-            }
+            Message::Running(service) => service.print(),
             Message::Failed(reason) => format!("failed={}\n", quote(reason)),
         }
     }
@@ -176,10 +222,7 @@ impl Message {
             "image" => Some(Message::Image),
             "file-system" => Some(Message::FileSystem { bytes: first.value?.parse().ok()? }),
             "awaiting-share" => Some(Message::AwaitingShare(first.value?)),
-            "steady" => Some(Message::Running {
-                is_steady: first.value?.parse().ok()?,
-                with_data: words.filter_map(|word| word.value).collect(),
-            }),
+            "steady" => Some(Message::Running(RunningService::parse(first.value?.parse().ok()?, words))),
             "failed" => Some(Message::Failed(first.value?)),
             _ => None,
         }
@@ -262,6 +305,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    #[test]
+    fn unmounted_data_is_limited_and_printable() {
+        let dirs = |line: &str| match Message::parse(line.as_bytes()) {
+            Some(Message::Running(service)) => service.unmounted_data,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(dirs("steady=true data=/data\n"), None);
+        assert_eq!(dirs("steady=true scanned later=1\n"), Some(Vec::new()));
+
+        let mut sent = ["data", "/", "/a\u{1b}[2J", "/a\nb", "/a,b", &"/a".repeat(200)].map(str::to_owned).to_vec();
+        sent.extend(vec!["/data".to_owned(); 20]);
+        let line = RunningService { unmounted_data: Some(sent), ..RunningService::default() }.print();
+        assert_eq!(dirs(&line), Some(vec!["/data".to_owned(); UNMOUNTED_DIRS_MAX]));
+    }
+
     proptest! {
         #[test]
         fn settings_and_messages_round_trip(text in "[^\0]{1,20}", contents: Vec<u8>, flag: bool, bytes: u64) {
@@ -286,7 +344,9 @@ mod tests {
             };
             prop_assert!(Settings::decode(&settings.encode().unwrap()) == Some(settings));
 
-            let running = Message::Running { is_steady: flag, with_data: vec![text.clone(); 2] };
+            let unmounted_data = flag.then(|| vec!["/my data".to_owned()]);
+            let with_data = vec![text.clone(); 2];
+            let running = Message::Running(RunningService { is_steady: flag, with_data, unmounted_data });
             let awaiting = Message::AwaitingShare(text.clone());
             for message in [Message::Image, Message::FileSystem { bytes }, awaiting, running, Message::Failed(text)] {
                 prop_assert_eq!(message.print().matches('\n').count(), 1);

@@ -604,7 +604,7 @@ impl Model {
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
             VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => panic!("calls have their own model"),
-            VmVerb::Update { .. } => panic!("updates have their own model"),
+            VmVerb::Update { .. } | VmVerb::Rollback => panic!("updates have their own model"),
             VmVerb::UndoRecovery { .. } => panic!("recoveries have their own model"),
             VmVerb::Device(_) | VmVerb::Move { .. } => panic!("devices have their own tests"),
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
@@ -702,7 +702,9 @@ impl Model {
                 panic!("the model has no disk images")
             }
             VmReport::HostdevProblems(_) => panic!("hostdevs have their own model"),
-            VmReport::FileSystems(_) | VmReport::EarlierProcessExited => panic!("services have their own tests"),
+            VmReport::FileSystems(_) | VmReport::EarlierProcessExited | VmReport::UnmountedData(_) => {
+                panic!("services have their own tests")
+            }
             VmReport::QemuGaReady | VmReport::GuestAddresses(_) => panic!("foreign guests have their own tests"),
             VmReport::GrowFailed { .. } => panic!("calls have their own model"),
             VmReport::EarlyCheckFailure { .. } => panic!("health has its own tests"),

@@ -207,8 +207,8 @@ fn table_is_complete_and_closed() {
         VmVerb::PlaceDisk => {}
         // See operations/calls.rs.
         VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => {}
-        // See operations/updates.rs.
-        VmVerb::Update { .. } => {}
+        // See operations/updates.rs and rollbacks.rs.
+        VmVerb::Update { .. } | VmVerb::Rollback => {}
         // See operations/undo_recovery.rs.
         VmVerb::UndoRecovery { .. } => {}
         // See devices.rs.
@@ -239,7 +239,7 @@ fn table_is_complete_and_closed() {
         // They affect only VMs with idle=; see sleep.rs.
         VmReport::Idle | VmReport::Wake => {}
         // It affects only VMs with after=; see services.rs.
-        VmReport::EarlierProcessExited => {}
+        VmReport::EarlierProcessExited | VmReport::UnmountedData(_) => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}

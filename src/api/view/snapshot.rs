@@ -56,5 +56,6 @@ keywords! {
         Backup = "backup",
         Update = "update",
         Revert = "revert",
+        Rollback = "rollback",
     }
 }

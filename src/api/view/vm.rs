@@ -220,6 +220,9 @@ pub struct Vm {
     pub recovery_skipped: Vec<String>,
     /// When it is started again after a failure.
     pub retry: Option<String>,
+    /// The snapshot that `rollback` would return to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rollback_to: Option<String>,
     /// The size of the memory that its next start loads.
     #[serde(skip_serializing_if = "is_default")]
     pub saved_memory: Option<u64>,
@@ -250,6 +253,9 @@ pub struct Vm {
     /// Its node shows a state that the cluster has not recorded yet.
     #[serde(skip_serializing_if = "is_default")]
     pub uncommitted: bool,
+    /// The directories with files that are on no volume, and that another image would lack.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unmounted_data: Vec<String>,
     /// The local disks that are not in the backup of `recovery_point`. Only in the VM's own file.
     #[serde(skip_serializing_if = "is_default")]
     pub unsaved_disks: Vec<String>,
@@ -262,6 +268,9 @@ pub struct Vm {
     /// The snapshot that undoes that update, when it is reverted with its image.
     #[serde(skip_serializing_if = "is_default")]
     pub update_fallback: Option<String>,
+    /// The snapshots of the VMs in its `after=` from before its last update of a version that worked, as `VM/NAME`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub update_snapshots: Vec<String>,
     /// Where the cluster serves its first `http=` port.
     pub url: Option<String>,
     /// With `os=windows` and without `uuid=`: the UUID that its firmware reports.

@@ -6,6 +6,7 @@ mod clone;
 mod describe;
 mod fork;
 pub(super) mod group;
+mod keep;
 mod launch;
 mod launch_words;
 mod list;
@@ -14,9 +15,12 @@ mod manage;
 mod migrate;
 mod pipeline;
 mod power;
+mod rollback;
 mod snapshot;
 pub(super) mod temporary;
+pub(super) mod up;
 mod update;
+mod update_failure;
 mod wait;
 
 use blixard_client::Cluster;
@@ -61,6 +65,12 @@ pub enum VmCommand {
     /// Give the VMs of containers the newest version of their images, after a snapshot, and wait for their checks
     #[command(arg = crate::yes::flag())]
     Update(update::Update),
+    /// Return a container's VM to the image, settings and data from before its update, after a snapshot
+    #[command(arg = crate::yes::flag())]
+    Rollback(rollback::Rollback),
+    /// Move a container's data to new volumes, where it outlasts updates; restarts the VM
+    #[command(arg = crate::yes::flag())]
+    Keep(keep::Keep),
     /// Stop VMs at once, without a shutdown of the guest
     #[command(arg = crate::yes::flag())]
     Kill(power::Targets),
@@ -116,6 +126,8 @@ pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, 
         VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
         VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
         VmCommand::Update(update) => update.run(client).await,
+        VmCommand::Rollback(rollback) => rollback.run(client).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Keep(keep) => keep.run(client).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, Goal::Stopped).await,
         VmCommand::Snapshot(command) => snapshot::run(client, command).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Backup(arguments) => blixard_backup::save::run(client, arguments).await.map(|()| ExitCode::SUCCESS),

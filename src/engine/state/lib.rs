@@ -98,7 +98,7 @@ pub mod volume;
 pub use archive::ArchiveRecord;
 pub use backup::{Plan, PlanEvent, PlanVerb, Plans};
 pub use call::Calls;
-pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, VmReport, VmVerb};
+pub use command::{Command, Conditions, InputPart, InputStep, JobReport, JobVerb, UpdateOptions, VmReport, VmVerb};
 pub use declaration::Declaration;
 pub use event::history::{HISTORY_MAX, History};
 pub use event::mtime::{DirectoryTimes, LastChange, ObjectKind};

@@ -35,7 +35,7 @@ pub const RULES_CALLS: u8 = 26;
 /// save before a host's shutdown, `undo-recovery`, services that wait for shares, unique UUIDs, and AMD's CPU features.
 pub const RULES_SWEEPS: u8 = 27;
 /// Accepted risks, exports of the cluster key, safety snapshots, changes of a hook's owner, failed writes of volumes,
-/// the processes that a job has lost, and the safe keeping of a sweep's results.
+/// the processes that a job has lost, the safe keeping of a sweep's results, and rollbacks of a container's settings.
 pub const RULES_RISKS: u8 = 28;
 
 /// The rules in force.
@@ -308,6 +308,11 @@ decisions! {
         awaits_job_files,
         /// A node keeps the files that a job has not changed in its input's archive, which older releases do not read.
         shares_unchanged_job_files,
+        /// A container's version includes its boot settings. A rollback returns to them, and an update keeps the
+        /// snapshot of the last version that has worked.
+        records_versions,
+        /// A container's guest reports the directories that another image would lack.
+        records_unmounted_data,
         /// A node reports why a VM's checks fail while its health is still unknown.
         reports_early_check_failures,
     }

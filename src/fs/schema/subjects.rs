@@ -13,7 +13,11 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "Guest system", "os uuid"),
     ("vms", "Passthrough", "hostdev"),
     ("vms", "Placement", "node ha max-loss restore-after arch labels affinity anti-affinity place priority"),
-    ("vms", "Health checks", "check check-host check-every check-timeout check-grace check-rise check-fall on-unhealthy"),
+    (
+        "vms",
+        "Health checks",
+        "check check-host check-every check-timeout check-grace check-rise check-fall on-unhealthy",
+    ),
     ("vms", "Lifecycle", "restart grace after protect expires expire-volumes"),
     ("vms", "Tags and note", "tags note"),
     ("jobs", "General", "cmd queue isolation cpus memory timeout retries"),

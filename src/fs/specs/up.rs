@@ -109,6 +109,9 @@ impl Deployment<'_> {
         if let Some(verb) = verb {
             self.add_verb(&line, vm, verb, first_step)?;
         }
+        if action == Action::Wake {
+            self.report_losses_after_wake(vm, image);
+        }
         if action == Action::Start {
             // This checks the quota, and the VMs after it must find it started.
             self.planner.rehearse(&[command(vm, VmVerb::Start)]).map_err(|refusal| line.refusal(refusal))?;
@@ -152,6 +155,17 @@ impl Deployment<'_> {
             }
         }
         Ok((if is_up(vm) { Action::Keep } else { Action::Start }, None))
+    }
+
+    /// The update of a sleeping VM cannot be rehearsed, but a person must be asked before anything begins.
+    fn report_losses_after_wake(&mut self, vm: &Vm, image: Option<String>) {
+        let command = command(vm, VmVerb::Update { image, rollback: true, options: UpdateOptions::default() });
+        let (state, user) = (self.planner.after.clone(), &self.planner.open.caller.user);
+        let write =
+            Write { before: &state, after: &state, user, command: &command, created: None, is_from_spec_file: false };
+        for remark in losses_of(&write).iter().filter(|remark| remark.is_loss) {
+            self.planner.say(&remark_line(remark));
+        }
     }
 
     /// The VMs of its `after=` that the file has too.

@@ -38,7 +38,7 @@ use crate::core::facts::KindFacts;
 use crate::denied;
 use blixard_engine::local::vm_disks::FirmwareState;
 use blixard_engine_state::{ActualState, DesiredState, HealthState, VmSpec};
-use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, VmId, VmVerb};
+use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, UpdateOptions, VmId, VmVerb};
 use blixard_fs_tree::Behaviour;
 use blixard_text::{Attr, Refusal, duration, name, yes_no};
 
@@ -464,10 +464,17 @@ static VERBS: &[Verb] = &[
     },
     Verb {
         name: "update",
-        attributes: &["image", "rollback", "version", "id"],
+        attributes: &["image", "rollback", "settings", "protected", "snapshot", "version", "id"],
         help: "snapshot a container's VM, restart it with the newest version of its image or with image=, and wait \
-               for its checks; rollback=yes goes back if they fail",
+               for its checks; rollback=yes goes back if they fail; settings=yes also does that for pending settings \
+               alone; protected=yes permits it despite protect=yes; snapshot= names VMs of after= to snapshot too",
         action: VerbAction::Command(update),
+    },
+    Verb {
+        name: "rollback",
+        attributes: &["version", "id"],
+        help: "snapshot a container's VM, and return it to the image, boot settings and data from before its update",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Rollback)),
     },
     Verb {
         name: "address",
@@ -603,7 +610,13 @@ fn stop(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
 fn update(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let image = attributes.parsed("image", |text| name::check(text).map(|()| text.to_owned()))?;
     let rollback = attributes.parsed("rollback", yes_no::parse)?.unwrap_or_default();
-    verb(request, attributes, VmVerb::Update { image, rollback })
+    let names = attributes.text("snapshot").unwrap_or_default().split(',').filter(|name| !name.is_empty());
+    let options = UpdateOptions {
+        takes_settings: attributes.parsed("settings", yes_no::parse)?.unwrap_or_default(),
+        permits_protected: attributes.parsed("protected", yes_no::parse)?.unwrap_or_default(),
+        snapshots_of: names.map(str::to_owned).collect(),
+    };
+    verb(request, attributes, VmVerb::Update { image, rollback, options })
 }
 
 /// In `call`, `stop` means `stop wake=yes`.

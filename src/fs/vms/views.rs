@@ -6,6 +6,7 @@ use crate::core::views::{build, keyword, non_empty, owned, strings};
 use blixard_api::view;
 use blixard_engine_state::operation::{disk_job_text, update};
 use blixard_engine_state::vm::file_systems::FileSystem;
+use blixard_engine_state::vm::version;
 use blixard_engine_state::vm::{generation_id, kept_awake_by, next_start_with_secrets, service_state};
 use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
 use blixard_guest::service::FORGET_SHARE_ARGUMENT;
@@ -118,7 +119,13 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
     view.migration_error = owned(operations.last.migration_error.as_deref());
     view.update = owned(operations.update().map(update::Update::describe_phase));
     view.update_error = operations.last.update_failure.as_ref().map(|failure| failure.reason.to_string());
-    view.update_fallback = update::fallback(vm).map(|snapshot| snapshot.name.to_string());
+    view.update_fallback = update::fallback(vm, state.rules()).map(|snapshot| snapshot.name.to_string());
+    if let Some(way_back) = version::way_back(vm).filter(|_| state.rules().records_versions()) {
+        view.rollback_to = (!way_back.is_taken).then(|| way_back.snapshot.name.to_string());
+        for (other, snapshot) in update::predecessors::taken_with(state, vm, way_back.snapshot.id) {
+            view.update_snapshots.push(format!("{}/{}", other.label(), snapshot.name));
+        }
+    }
     if let Some(write) = operations.disk_write() {
         view.disk_write = Some(keyword(write.status));
         view.disk_write_error = non_empty(&write.error);
@@ -150,6 +157,9 @@ pub(super) fn add_messages(view: &mut view::Vm, request: &RequestContext<'_>, vm
     exposure::add_to_view(view, request, vm);
     // It may name the guest's peers.
     view.kept_awake_by = owned(kept_awake_by(vm).filter(|_| request.reader().sees_data_in(vm)));
+    if request.reader().sees_data_in(vm) {
+        view.unmounted_data = strings(vm.boot.unmounted_data());
+    }
     // They may quote the user data.
     if let Some(report) = vm.power.cloud_init_shown()
         && request.reader().sees_data_in(vm)

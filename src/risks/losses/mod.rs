@@ -12,6 +12,8 @@ mod row;
 mod spec_files;
 mod stored;
 mod table;
+mod unmounted_data;
+mod updates;
 mod users;
 mod vm_access;
 mod vm_settings;

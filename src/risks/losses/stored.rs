@@ -68,19 +68,3 @@ pub(super) fn unchecked_update(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, VmVerb::Update { .. })) = write.applied_vm_verb() else { return Vec::new() };
     warnings(texts::unchecked_update(vm))
 }
-
-/// The update's restart has begun by the end of the entry, so only the VM as it was shows what is pending.
-pub(super) fn update_with_settings(write: &Write<'_>) -> Vec<Warning> {
-    let (Some((old, VmVerb::Update { .. })), Some((new, _))) = (write.vm_verb(), write.applied_vm_verb()) else {
-        return Vec::new();
-    };
-    if !texts::is_updating(new) {
-        return Vec::new();
-    }
-    warnings(texts::update_with_settings(write.before, old))
-}
-
-pub(super) fn failed_update(write: &Write<'_>) -> Vec<Warning> {
-    let Some((vm, VmVerb::Update { .. })) = write.applied_vm_verb() else { return Vec::new() };
-    warnings(texts::failed_update(vm))
-}

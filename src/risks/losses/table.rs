@@ -2,8 +2,8 @@
 
 use super::row::{Loss, loss, notice};
 use super::{
-    cluster, copies, hooks, images, jobs, nodes, plans, reverts, spec_files, stored, users, vm_access, vm_settings,
-    vm_verbs, volumes,
+    cluster, copies, hooks, images, jobs, nodes, plans, reverts, spec_files, stored, unmounted_data, updates, users,
+    vm_access, vm_settings, vm_verbs, volumes,
 };
 
 #[rustfmt::skip]
@@ -32,10 +32,22 @@ pub static LOSSES: &[Loss] = &[
         "a change takes effect only at the VM's next start"),
     notice("update-unchecked", stored::unchecked_update,
         "an updated VM has no `check=`"),
-    notice("update-applies-settings", stored::update_with_settings,
+    notice("update-applies-settings", updates::applied_settings,
         "an update also applies pending settings"),
-    notice("update-failed-before", stored::failed_update,
+    notice("update-failed-before", updates::earlier_failure,
         "an update finds nothing newer, and the last one has failed"),
+    notice("update-leaves-settings", updates::pending_settings,
+        "an update finds no newer image, and leaves settings pending"),
+    loss("rollback-discards", updates::rolled_back_data,
+        "`rollback` returns to earlier data and settings"),
+    loss("rollback-skips-volume", updates::volumes_with_newer_data,
+        "`rollback` cannot revert a mounted volume, because that was detached meanwhile"),
+    notice("rollback-keeps-others", updates::data_of_other_vms,
+        "`rollback` does not revert the VMs of which the update took snapshots too"),
+    notice("rollback-repeated", updates::repeated_rollback,
+        "`rollback` finds that the VM is back already"),
+    notice("revert-keeps-settings", updates::revert_without_settings,
+        "a revert with the image keeps settings that the snapshot's version did not have"),
 
     loss("filter-lifted", vm_access::lifted_filters,
         "`set` or a spec file empties a VM's `allow=` or `egress=`"),
@@ -53,6 +65,12 @@ pub static LOSSES: &[Loss] = &[
         "a VM with `secret=` gets another owner"),
     notice("mount-removed", vm_settings::removed_mounts,
         "`set` removes a `mount=`"),
+    loss("update-drops-data", unmounted_data::dropped_by_update,
+        "a container that has files outside its volumes is updated to another image"),
+    loss("update-removes-left-data", unmounted_data::last_copy_removed,
+        "an update removes the snapshot with the files that the last one has left behind"),
+    loss("image-drops-data", unmounted_data::dropped_by_image,
+        "`set` or a spec file gives such a container another `image=`"),
     notice("changes-left-behind", vm_settings::changes_left_with_image,
         "a container without `mount=` gets another `image=`"),
     notice("file-system-not-grown", vm_settings::ungrown_file_system,

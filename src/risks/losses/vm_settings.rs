@@ -103,13 +103,14 @@ pub(super) fn removed_mounts(write: &Write<'_>) -> Vec<Warning> {
     )]
 }
 
-/// An image without a `VOLUME` has no other warning. The report of a spec file has a comment of its own.
+/// For the files that the guest does not report. The report of a spec file has a comment of its own.
 pub(super) fn changes_left_with_image(write: &Write<'_>) -> Vec<Warning> {
     let Some((old, new)) = write.changed_vm() else { return Vec::new() };
     let has_run = old.boot.is_container() && old.power.generation > 0;
     // Taking back a pending change leaves nothing behind.
     let is_new_image = new.spec.image != old.spec.image && new.spec.image != old.effective_spec().image;
-    if write.is_from_spec_file || !has_run || !is_new_image || !new.spec.service.mounts.is_empty() {
+    let has_loss = !old.boot.unmounted_data().is_empty();
+    if write.is_from_spec_file || has_loss || !has_run || !is_new_image || !new.spec.service.mounts.is_empty() {
         return Vec::new();
     }
     vec![Warning::new(

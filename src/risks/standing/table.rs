@@ -46,6 +46,11 @@ pub static RISKS: &[Risk] = &[
     risk("volume-unmounted", Check::Vm(vm_storage::unmounted_volumes),
         "a `VOLUME` of the container's image has no `mount=`")
         .reading(&[Image], |vm| vm.boot.is_container()),
+    risk(vm_storage::UNMOUNTED_DATA, Check::Vm(vm_storage::unmounted_data),
+        "the container's service has written files outside its volumes, which an update would drop")
+        .reading(&[Image], |vm| vm.boot.is_container()),
+    risk("data-left-behind", Check::Vm(vm_storage::data_left_behind),
+        "the container's last update has left such files with the old image"),
     risk("mount-detached", Check::Vm(vm_storage::detached_mount),
         "the volume of a `mount=` is not attached"),
     risk("kept-volume-unsaved", Check::Vm(vm_storage::unsaved_kept_volume),

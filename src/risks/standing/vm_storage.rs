@@ -2,8 +2,12 @@
 
 use crate::warning::Warning;
 use blixard_engine_state::operation::is_paused_for_move;
-use blixard_engine_state::{NamedVolume, SnapshotOrigin, State, Vm};
+use blixard_engine_state::vm::version;
+use blixard_engine_state::{NamedVolume, SnapshotOrigin, State, Subject, Vm};
 use std::collections::BTreeSet;
+use std::path::Path;
+
+pub(super) const UNMOUNTED_DATA: &str = "data-unmounted";
 
 pub(super) fn has_volumes(vm: &Vm) -> bool {
     vm.devices.plugs.iter().any(|plug| plug.volume().is_some())
@@ -43,10 +47,51 @@ pub(super) fn full_file_systems(_state: &State, vm: &Vm) -> Option<Warning> {
 pub(super) fn unmounted_volumes(state: &State, vm: &Vm) -> Option<Warning> {
     let dirs = state.unmounted_volumes(&vm.spec);
     let first = dirs.first()?;
+    let has_data = vm.boot.unmounted_data().iter().any(|dir| overlap(dir, first));
+    let remedy = if has_data {
+        format!("'blixard keep {} {first}' moves that to a volume", vm.label())
+    } else {
+        format!("add mount+=VOLUME:{first}")
+    };
     Some(Warning::new(
         format!("the image's VOLUME {} has no mount, so its data goes with the VM or its image", dirs.join(" and ")),
-        format!("add mount+=VOLUME:{first}"),
+        remedy,
     ))
+}
+
+/// It names no directory, because every user reads a risk, and the paths are the owner's data.
+pub(super) fn unmounted_data(state: &State, vm: &Vm) -> Option<Warning> {
+    let mut dirs = vm.boot.unmounted_data();
+    // A `VOLUME` has its own risk.
+    let declared = state.unmounted_volumes(&vm.spec);
+    dirs.retain(|dir| !declared.iter().any(|volume| overlap(dir, volume)));
+    // The next start moves the files, unless it is that of another image.
+    let keeps_image = vm.boot.last_image() == Some(&vm.spec.image);
+    dirs.retain(|dir| !keeps_image || !vm.spec.service.has_mount_for(dir));
+    if dirs.is_empty() {
+        return None;
+    }
+    Some(Warning::new(
+        "its service has files on no volume, which an update would drop; see unmounted-data in its status",
+        format!("'blixard keep {}' moves them to one", vm.label()),
+    ))
+}
+
+pub(super) fn data_left_behind(state: &State, vm: &Vm) -> Option<Warning> {
+    let snapshot = version::snapshot_of_left_data(vm)?;
+    // Whoever has accepted that risk does not need the files.
+    if state.is_risk_accepted(UNMOUNTED_DATA, Some(&Subject::Vm(vm.id))) {
+        return None;
+    }
+    let name = vm.label();
+    Some(Warning::new(
+        format!("its last update has left files behind that were on no volume, and are in snapshot {}", snapshot.name),
+        format!("'blixard rollback {name}' gets them back, and 'blixard keep {name}' then moves them to a volume"),
+    ))
+}
+
+fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 pub(super) fn detached_mount(_state: &State, vm: &Vm) -> Option<Warning> {

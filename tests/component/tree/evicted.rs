@@ -63,7 +63,11 @@ impl Cluster {
             for uid in UIDS {
                 let caller = self.caller(uid);
                 self.clear_cache();
-                let stat = resolve(self.server.exact_stat(&caller, entry.qid_path)).await.unwrap();
+                let mut stat = resolve(self.server.exact_stat(&caller, entry.qid_path)).await.unwrap();
+                // These have no record of their last change, so their time is that of an open.
+                if ["/denied", "/members", "/why"].iter().any(|name| path.ends_with(name)) {
+                    stat.mtime_ms = 0;
+                }
                 self.clear_cache();
                 let text = match self.server.open(&caller, entry.qid_path, NONBLOCKING) {
                     Ok(opened) => Ok(String::from_utf8(read_all(&*opened.handle).await.unwrap()).unwrap()),

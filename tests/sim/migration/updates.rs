@@ -83,6 +83,7 @@ async fn act(world: &World, state: &State, tree: &Client) {
         _ if vm.disk_node().is_none() => "start".to_owned(),
         0..3 => format!("update image={}", IMAGES[choice as usize]),
         3..6 => format!("update image={} rollback=yes", IMAGES[choice as usize - 3]),
+        6 => "rollback".to_owned(),
         _ => return,
     };
     let _refused = tree.write(&format!("vms/{}/ctl", vm.id), &line).await;

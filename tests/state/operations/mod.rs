@@ -10,6 +10,7 @@ mod identity;
 mod missing;
 pub mod recovery;
 mod restore_policy;
+mod rollbacks;
 mod rounds;
 mod safety_snapshots;
 mod sleep;

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 pub(super) fn update_to(image: &str, rollback: bool) -> VmVerb {
-    VmVerb::Update { image: Some(image.to_owned()), rollback }
+    VmVerb::Update { image: Some(image.to_owned()), rollback, options: Default::default() }
 }
 
 /// VM 1 runs the image `a` on beta, with the volume `data`.
@@ -36,20 +36,20 @@ fn serving_in(nodes: Cluster, attributes: &str) -> Cluster {
 }
 
 /// Plays the agent until the entry point runs steadily.
-fn serve(cluster: &mut Cluster) {
+pub(super) fn serve(cluster: &mut Cluster) {
     settle(cluster);
     node_report(cluster, 1, services::running(&[])).unwrap();
 }
 
-fn check(cluster: &mut Cluster, state: HealthState) {
+pub(super) fn check(cluster: &mut Cluster, state: HealthState) {
     node_report(cluster, 1, VmReport::Health { state, reason: "tcp:80: refused".to_owned() }).unwrap();
 }
 
-fn crash(cluster: &mut Cluster) {
+pub(super) fn crash(cluster: &mut Cluster) {
     node_report(cluster, 1, VmReport::Failed { message: "exit status 1".to_owned(), may_retry: true }).unwrap();
 }
 
-fn call(cluster: &mut Cluster, vm_verb: VmVerb) -> CallId {
+pub(super) fn call(cluster: &mut Cluster, vm_verb: VmVerb) -> CallId {
     match cluster.submit_all(user("root"), vec![verb(1, vm_verb), Command::Call]).unwrap().last() {
         Some(Reply::Created(id)) => CallId(*id),
         reply => panic!("{reply:?}"),
@@ -57,7 +57,7 @@ fn call(cluster: &mut Cluster, vm_verb: VmVerb) -> CallId {
 }
 
 #[track_caller]
-fn assert_failed(cluster: &Cluster, id: CallId, text: &str) {
+pub(super) fn assert_failed(cluster: &Cluster, id: CallId, text: &str) {
     let failure = cluster.state.answer_to_call(id).expect("it is still running").unwrap_err();
     assert!(failure.message.contains(text), "{failure}");
 }
@@ -68,7 +68,7 @@ fn warnings(cluster: &Cluster, id: CallId) -> String {
 }
 
 /// Each with its image.
-fn snapshots(cluster: &Cluster) -> String {
+pub(super) fn snapshots(cluster: &Cluster) -> String {
     let all = cluster.expect_vm(1).volume.snapshots.iter();
     Vec::from_iter(all.map(|one| format!("{}={}", one.name, one.image().unwrap()))).join(" ")
 }
@@ -125,7 +125,7 @@ fn it_warns_of_the_other_changes_that_it_applies() {
 fn without_a_check_it_warns_and_with_nothing_newer_it_does_nothing() {
     let mut cluster = storing_warnings("");
     let version = cluster.expect_vm(1).version;
-    let nothing = call(&mut cluster, VmVerb::Update { image: None, rollback: true });
+    let nothing = call(&mut cluster, VmVerb::Update { image: None, rollback: true, options: Default::default() });
     assert_eq!((cluster.state.answer_to_call(nothing), cluster.expect_vm(1).version), (Some(Ok(())), version));
 
     let id = call(&mut cluster, update_to("b", false));
@@ -138,7 +138,7 @@ fn without_a_check_it_warns_and_with_nothing_newer_it_does_nothing() {
 fn it_takes_the_newest_version_and_follows_its_renaming() {
     let mut cluster = serving("");
     crate::image_updates::update(&mut cluster, '1');
-    cluster.verb(1, VmVerb::Update { image: None, rollback: false }).unwrap();
+    cluster.verb(1, VmVerb::Update { image: None, rollback: false, options: Default::default() }).unwrap();
     crate::image_updates::update(&mut cluster, '2');
     cluster.submit_ok(user("root"), Command::ImagePrune { name: "a".into() });
     serve(&mut cluster);
@@ -152,11 +152,14 @@ fn a_failure_names_the_way_back_which_starts_the_old_version() {
     let id = call(&mut cluster, update_to("b", false));
     settle(&mut cluster);
     crash(&mut cluster);
-    assert_failed(&cluster, id, "exit status 1; to go back, write 'revert name=before-update-1 with-image=yes'");
+    assert_failed(&cluster, id, "exit status 1; to go back, write 'rollback'");
 
     assert!(run(&mut cluster, 1, VmVerb::Revert { name: "before-update-1".into(), with_image: true }));
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.power.actual, vm.effective_spec().image.as_str(), fallback(vm)), (ActualState::Running, "a", None));
+    assert_eq!(
+        (vm.power.actual, vm.effective_spec().image.as_str(), fallback(vm, cluster.state.rules())),
+        (ActualState::Running, "a", None)
+    );
 }
 
 #[test]
@@ -181,12 +184,13 @@ fn after_a_rollback_to_a_broken_version_it_names_the_last_good_one() {
         }
     }
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.spec.image.as_str(), &*fallback(vm).unwrap().name), ("b", "before-update-1"));
+    assert_eq!((vm.spec.image.as_str(), &*fallback(vm, cluster.state.rules()).unwrap().name), ("b", "before-update-1"));
 }
 
 #[test]
 fn a_rollback_keeps_the_failed_state_until_a_later_update_is_done() {
     let mut cluster = serving("check=tcp:80");
+    check(&mut cluster, HealthState::Healthy);
     assert!(run(&mut cluster, 1, VmVerb::Snapshot { name: Some("own".into()), origin: SnapshotOrigin::User }));
     let id = call(&mut cluster, update_to("b", true));
     serve(&mut cluster);
@@ -225,7 +229,7 @@ fn a_check_that_cannot_be_made_fails_it_in_the_end() {
 fn without_its_snapshot_the_old_version_runs_again_even_if_the_new_one_was_set() {
     let mut cluster = serving("");
     cluster.verb(1, set(changes("image=b"))).unwrap();
-    let id = call(&mut cluster, VmVerb::Update { image: None, rollback: false });
+    let id = call(&mut cluster, VmVerb::Update { image: None, rollback: false, options: Default::default() });
     tell_node(&mut cluster, BETA, NodeVerb::Cordon);
     node_report(&mut cluster, 1, VmReport::Ended).unwrap();
     end_job(&mut cluster, DiskJobOutcome::Failed("no space".to_owned()));
@@ -314,6 +318,7 @@ fn visitors_wait_through_a_restart_but_not_through_a_crash_loop() {
 #[derive(Debug, Clone)]
 enum Step {
     Update(&'static str, bool),
+    Rollback,
     /// The next report of a working agent, for a service that works.
     Agent,
     Crash,
@@ -333,6 +338,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     let faults = vec![Step::Crash, Step::Unhealthy, Step::JobFails, Step::Backup, Step::Cancel, Step::Lose, Step::Down];
     prop_oneof![
         4 => (select(vec!["a", "b", "c"]), any::<bool>()).prop_map(|(image, rollback)| Step::Update(image, rollback)),
+        1 => Just(Step::Rollback),
         30 => Just(Step::Agent),
         6 => select(faults),
         1 => select(verbs).prop_map(|verb| Step::Verb(verb.into())),
@@ -358,6 +364,7 @@ fn play(cluster: &mut Cluster, step: &Step) {
     let has_agent = cluster.state.nodes.get(NodeId(BETA)).unwrap().is_live();
     match step {
         Step::Update(image, rollback) => drop(cluster.verb(1, update_to(image, *rollback))),
+        Step::Rollback => drop(cluster.verb(1, VmVerb::Rollback)),
         Step::Verb(verb) => drop(cluster.verb(1, VmVerb::clone(verb))),
         Step::Backup => drop(back_up(cluster)),
         Step::Cancel => {
@@ -397,8 +404,9 @@ fn check_step(before: &State, after: &State) {
         assert!(!old.power.is_active(), "that snapshot is of the stopped VM");
     }
     if !was_reverted && new.operations.has(OperationKind::Revert) {
-        let newest = new.volume.snapshots.iter().rfind(|one| one.origin == SnapshotOrigin::Update).unwrap();
-        assert!(newest.name.starts_with("failed-update") && newest.phase == SnapshotPhase::Ready);
+        let newest = new.volume.snapshots.iter().rfind(|one| !one.is_temporary).unwrap();
+        let saves_present = newest.name.starts_with("failed-update") || newest.origin == SnapshotOrigin::Rollback;
+        assert!(saves_present && newest.phase == SnapshotPhase::Ready);
     }
     if let Some(Operation { id: Some(id), work: Work::Update(update), .. }) = old.operations.get(OperationKind::Update)
         && after.operations.get(*id).unwrap().state() == OperationState::Done

@@ -12,11 +12,11 @@ $ files="cp $home/{start,p*} bin; printf '%s::/:\n' postgres:x:70:70 redis:x:71:
 $ build() { $REPOSITORY/tests/fixtures/make-container "$files; echo $1 >version" '"Entrypoint": ["start"]'; }
 $ copy() { skopeo copy --dest-tls-verify=false docker-archive:$home/archive docker://127.0.0.1:5000/$1; }
 $ push() { build $1 >$home/archive && eventually copy $1; }
-$ push postgres:17.1; follow containers/containers.md#import-an-image; value images/app state
+$ push postgres:18.0; follow containers/containers.md#import-an-image; value images/app state
 ready
 $ blixard image delete postgres; follow containers/containers.md#run-a-service; tail -n 1 $SCRATCH/output
 postgres: psql -c select 1
-$ guest db 'echo $POSTGRES_PASSWORD $TZ; grep -c /var/lib/postgresql/data /proc/mounts'; value vms/db service
+$ guest db 'echo $POSTGRES_PASSWORD $TZ; grep -c /var/lib/postgresql /proc/mounts'; value vms/db service
 sesame UTC
 1
 running
@@ -25,19 +25,23 @@ $ follow containers/containers.md#read-the-logs-or-run-a-command-in-the-vm; grep
 $ follow containers/containers.md#set-environment-variables; guest db 'echo $DEBUG $TZ'
 1 UTC
 $ blixard volume create backup size=16M; follow containers/containers.md#add-to-a-list-or-remove-from-it
-$ build 17 | blixard image import postgres-17 - >/dev/null; follow containers/containers.md#switch-to-another-image
+$ build 18.1 | blixard image import postgres-new - >/dev/null; follow containers/containers.md#switch-to-another-image
 $ guest db 'cat /version; echo ${TZ-unset}; grep -c /backup /proc/mounts'
-17
+18.1
 unset
 1
 $ follow containers/containers.md#stop-a-service; value vms/db state; blixard delete --volumes db >/dev/null
 stopped
-$ up postgres db; follow containers/containers.md#keep-data-on-a-volume
-$ guest db 'grep -o /var/lib/postgresql/data.ext4 /proc/mounts'
-/var/lib/postgresql/data ext4
+$ up postgres db; follow containers/containers.md#keep-data-on-a-volume 1
+$ guest db 'grep -o /var/lib/postgresql.ext4 /proc/mounts'
+/var/lib/postgresql ext4
 
 $ push redis:latest; blixard image import redis oci+http://127.0.0.1:5000/redis >/dev/null
 $ follow containers/containers.md#choose-the-command; logged cache 'started --port 7000'
+$ guest cache 'mkdir -p /data; echo key >/data/dump.rdb'; eventually has vms/cache unmounted-data /data
+$ follow containers/containers.md#keep-data-on-a-volume 2; cat $SCRATCH/output; guest cache 'cat /data/dump.rdb'
+cache mount=cache-data:/data
+key
 $ blixard new vms name=app image=app memory=160M >/dev/null; blixard start app >/dev/null
 $ follow containers/containers.md#start-and-stop-vms-in-order; grep -o 'after=[^ ]*' vms/app/spec
 after=db,cache

@@ -1,7 +1,7 @@
 $ for tag in old new; do blixard image import pg-$tag $BLIXARD_POSTGRES member=$tag; done; printf sesame | blixard secret set pg
 ready
 ready
-$ blixard volume create pgdata size=20G; data=mount=pgdata:/var/lib/postgresql/data
+$ blixard volume create pgdata size=20G; data=mount=pgdata:/var/lib/postgresql
 $ blixard launch pg-old db memory=384M $data >/dev/null
 blixard: VM db failed: the entry point exited with 2; ...
 ...

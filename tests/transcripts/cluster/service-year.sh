@@ -5,7 +5,7 @@ ready
 ready
 $ printf '%s\n' 'dir /data' 'appendonly yes' 'appendfsync always' >$stack/redis.conf
 $ printf '%s\n' 'volume name=pgdata size=200M' 'volume name=rdata size=16M' >$stack/spec
-$ echo 'vm name=db image=pg memory=384M mount=pgdata:/var/lib/postgresql/data secret=POSTGRES_PASSWORD:password' >>$stack/spec
+$ echo 'vm name=db image=pg memory=384M mount=pgdata:/var/lib/postgresql secret=POSTGRES_PASSWORD:password' >>$stack/spec
 $ echo "vm name=cache image=redis memory=256M mount=rdata:/data file=redis.conf:/etc/redis.conf secret=REDISCLI_AUTH:password cmd='redis-server /etc/redis.conf --requirepass \$REDISCLI_AUTH'" >>$stack/spec
 $ blixard apply $stack/spec >/dev/null; blixard start db cache --ready >/dev/null; password=sesame
 $ sql() { blixard exec -n -e PGPASSWORD=$password ${db:-db} -- psql -h $(value vms/${db:-db} ip) -U postgres -qAtc "$1"; }

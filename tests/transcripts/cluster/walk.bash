@@ -79,7 +79,6 @@ continue_with_next() {
 
 # The rollback must restore all that the model knows. Any other VM than a container's refuses, and restarts instead.
 update_and_roll_back() {
-    local name
     has vms/g state running || has vms/g state stopped || { blixard update g --image broken; return; }
     if blixard update g --image broken --rollback; then return 1; fi
     if [ "$image" != container ]; then
@@ -87,7 +86,24 @@ update_and_roll_back() {
         return
     fi
     grep -q '^update-error .*rolled back to image' vms/g/status || return
-    awk '$4 == "update" { print $1 }' vms/g/snapshots/list | while read -r name; do blixard snapshot rm g "$name" || exit; done
+    remove_snapshots_of_updates
+}
+
+# Likewise with the verb. Without an update before it, it must be refused.
+fail_update_and_go_back() {
+    has vms/g state running || { blixard rollback g; return; }
+    if [ "$image" != container ]; then
+        ! blixard rollback g && blixard restart g
+        return
+    fi
+    eventually has vms/g service running
+    ! blixard update g --image broken && blixard rollback g && remove_snapshots_of_updates
+}
+
+remove_snapshots_of_updates() {
+    local name
+    awk '$4 == "update" || $4 == "rollback" { print $1 }' vms/g/snapshots/list |
+        while read -r name; do blixard snapshot rm g "$name" || exit; done
 }
 
 cancel_migration() {

@@ -147,6 +147,7 @@ impl VmGoals<'_> {
             }
             VmVerb::Move { .. } => self.await_operation(OperationKind::MoveStorage),
             VmVerb::Update { .. } => self.add_update(),
+            VmVerb::Rollback => self.await_operation(OperationKind::Update),
             VmVerb::UndoRecovery { .. } => self.add_undo(),
             VmVerb::Device(verb) => self.add_device(verb),
             // The goals are those of the new VM.

@@ -158,7 +158,7 @@ pub fn failed_update(vm: &Vm) -> Option<String> {
         return None;
     }
     let failure = vm.operations.last.update_failure.as_ref()?;
-    let snapshot = update::fallback(vm)?;
+    let snapshot = update::fallback_by_image(vm)?;
     Some(format!(
         "{} has nothing newer, but its last update has failed: {}; to go back, revert it to snapshot {} with its image",
         vm.label(),

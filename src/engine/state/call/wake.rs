@@ -46,7 +46,7 @@ pub(super) fn must_wait(
 fn can_wait(vm: &Vm, verb: &VmVerb) -> bool {
     match verb {
         VmVerb::Start | VmVerb::Resume | VmVerb::Restart | VmVerb::Pause => true,
-        VmVerb::Revert { .. } | VmVerb::Device(_) | VmVerb::Update { .. } => true,
+        VmVerb::Revert { .. } | VmVerb::Device(_) | VmVerb::Update { .. } | VmVerb::Rollback => true,
         // A running VM would refuse these too.
         VmVerb::SnapshotMemory { .. } => vm.resuming_spec().is_none(),
         // A VM that sleeps cannot have a hostdev, so waking it for one would be in vain.

@@ -6,7 +6,7 @@ mod text;
 mod vm;
 
 pub use job::{InputPart, InputStep, JobReport, JobVerb};
-pub use vm::{VmReport, VmVerb};
+pub use vm::{UpdateOptions, VmReport, VmVerb};
 
 use super::hook::{HookChanges, HookVerb};
 use super::hostdev::{HostDevice, HostdevVerb};

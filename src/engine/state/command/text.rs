@@ -266,11 +266,15 @@ impl fmt::Display for VmVerb {
                 write!(f, "move storage={}", quote(storage))?;
                 quoted_attr(f, "volume", volume.as_deref())
             }
-            VmVerb::Update { image, rollback } => {
+            VmVerb::Update { image, rollback, options } => {
                 f.write_str("update")?;
                 quoted_attr(f, "image", image.as_deref())?;
-                f.write_str(if *rollback { " rollback=yes" } else { "" })
+                f.write_str(if *rollback { " rollback=yes" } else { "" })?;
+                f.write_str(if options.takes_settings { " settings=yes" } else { "" })?;
+                f.write_str(if options.permits_protected { " protected=yes" } else { "" })?;
+                quoted_attr(f, "snapshot", blixard_text::comma_list::print_any(&options.snapshots_of).as_deref())
             }
+            VmVerb::Rollback => f.write_str("rollback"),
             VmVerb::UndoRecovery { kept } => {
                 f.write_str("undo-recovery")?;
                 quoted_attr(f, "kept", kept.as_deref())
@@ -402,6 +406,7 @@ impl fmt::Display for VmReport {
             VmReport::Idle => f.write_str("idle"),
             // The use may name the guest's peers, which are private.
             VmReport::KeptAwake { .. } => f.write_str("kept-awake"),
+            VmReport::UnmountedData(all) => write!(f, "unmounted-data count={}", all.len()),
             VmReport::HostdevProblems(all) => write!(f, "hostdev-problems count={}", all.len()),
             VmReport::FileSystems(all) => write!(f, "file-systems count={}", all.len()),
             VmReport::GrowFailed { bytes } => write!(f, "grow-failed disk={}", size::print(*bytes)),

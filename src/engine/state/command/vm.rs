@@ -129,12 +129,27 @@ pub enum VmVerb {
         image: Option<String>,
         /// Go back to that snapshot if the new version fails.
         rollback: bool,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        options: UpdateOptions,
     },
     /// Returns a stopped VM to its kept disks, and keeps those that it has.
     UndoRecovery {
         /// One of the kept volumes. Defaults to those of its last recovery.
         kept: Option<String>,
     },
+    /// Saves the state of a container's VM, and returns it to the version before its last update, with that data.
+    Rollback,
+}
+
+/// The attributes of `update` that older rules lack.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateOptions {
+    /// Pending settings are a new version, even with the same image.
+    pub takes_settings: bool,
+    /// The VM may have `protect=yes`.
+    pub permits_protected: bool,
+    /// The VMs of its `after=` that get a snapshot before the new version starts.
+    pub snapshots_of: Vec<String>,
 }
 
 impl VmVerb {
@@ -159,8 +174,11 @@ impl VmVerb {
             | VmVerb::Pause
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
+            VmVerb::Update { options, .. } if *options != UpdateOptions::default() => RULES_RISKS,
             VmVerb::Update { .. } | VmVerb::Snapshot { origin: SnapshotOrigin::Update, .. } => RULES_SWEEPS,
-            VmVerb::Snapshot { origin: SnapshotOrigin::Revert, .. } => RULES_RISKS,
+            VmVerb::Rollback | VmVerb::Snapshot { origin: SnapshotOrigin::Revert | SnapshotOrigin::Rollback, .. } => {
+                RULES_RISKS
+            }
             VmVerb::UndoRecovery { .. } => RULES_SWEEPS,
             VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
             VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } | VmVerb::Revert { with_image: true, .. } => {
@@ -304,6 +322,8 @@ pub enum VmReport {
     Condition { kind: ConditionKind, message: String },
     /// The process that a restart replaces has exited.
     EarlierProcessExited,
+    /// The directories in which a container's service has written files that are on no volume. It replaces the list.
+    UnmountedData(Vec<String>),
     /// A check has failed while the VM's health is still unknown, as during `check-grace=`.
     EarlyCheckFailure { reason: String },
 }
@@ -334,7 +354,7 @@ impl VmReport {
             | VmReport::GuestAddresses(_)
             | VmReport::GrowFailed { .. }
             | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
-            VmReport::EarlyCheckFailure { .. } => RULES_RISKS,
+            VmReport::UnmountedData(_) | VmReport::EarlyCheckFailure { .. } => RULES_RISKS,
             VmReport::Service(crate::vm::ServiceStatus::AwaitingShare(_)) => RULES_SWEEPS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }

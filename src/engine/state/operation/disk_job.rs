@@ -175,6 +175,7 @@ impl VmDraft {
             DiskJob::Revert(id) => {
                 let name = name_of(id);
                 self.revert_last_boot(id, tx.rules());
+                self.revert_settings(tx.state, id);
                 self.revert_memory(id, tx.rules());
                 self.volume.renew_generation_id(tx);
                 if has_safety_snapshot {

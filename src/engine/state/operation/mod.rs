@@ -141,6 +141,7 @@ impl Work {
                 format!("moving a disk to storage {}", storage_id::name_of(disk.to.as_deref()))
             }
             Work::Recover(_) => "being recovered from a lost node".to_owned(),
+            Work::Update(update) if update.is_rollback => format!("rolling back to image {}", update.image),
             Work::Update(update) => format!("updating to image {}", update.image),
             Work::UndoRecovery(_) => "returning to its kept disk".to_owned(),
             Work::Devices => "changing its devices or volumes".to_owned(),

@@ -94,7 +94,10 @@ fn apply_verb(tx: &mut Transaction<'_>, vm: &mut VmDraft, verb: &VmVerb) -> Resu
         VmVerb::PlaceDisk => write::place_disk(tx, vm),
         VmVerb::Device(verb) => device::verb::apply(tx, vm, verb),
         VmVerb::Move { storage, volume } => storage_move::begin(tx, vm, storage, volume.as_deref()),
-        VmVerb::Update { image, rollback } => update::verb::begin(tx, vm, image.as_deref(), *rollback),
+        VmVerb::Update { image, rollback, options } => {
+            update::verb::begin(tx, vm, image.as_deref(), *rollback, options)
+        }
+        VmVerb::Rollback => update::verb::begin_rollback(tx, vm),
         VmVerb::BlankDisk => blank_disk(tx, vm),
         VmVerb::UndoRecovery { kept } => undo::begin(tx, vm, kept.as_deref()),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, vm, name.as_deref(), *origin),
@@ -217,6 +220,7 @@ fn apply_report(tx: &mut Transaction<'_>, vm: &mut VmDraft, report: &VmReport) -
             VmTransition::Observed
         }
         VmReport::KeptAwake { by } => sleep::record_use(vm, by),
+        VmReport::UnmountedData(dirs) => vm.unmounted_data_reported(dirs),
         VmReport::Idle => sleep::fall_asleep(tx, vm),
         VmReport::HostdevProblems(problems) => vm.hostdev_problems_reported(problems),
         VmReport::Hardware(hardware) => {

@@ -1,20 +1,27 @@
-//! The last boot of a container's service: its image, its secrets and the places of its data.
+//! The last boot of a container's service: its image, its settings, its secrets and the places of its data.
 //!
 //! The spec says how the next boot should be. This record describes the disk and the memory as they are, so it passes
 //! to a snapshot, and from there to a revert or a copy.
 
-use super::ServiceStatus;
 use super::boot::check_boot;
 use super::service::usable_secrets;
+use super::spec::{BootSettings, PassedChecks};
+use super::{ServiceStatus, VmTransition};
 use crate::job::spec::JobSecret;
 use crate::rules::Rules;
+use crate::support::message::truncate_message;
 use crate::transaction::Transaction;
 use crate::{Boot, DiskJob, Snapshot, SnapshotId, State, Vm, VmDraft, VmReport, VmSpec};
 use blixard_text::Refusal;
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
+
+/// The limits of a report of unmounted data, which comes from the guest.
+pub const UNMOUNTED_DIRS_MAX: usize = 8;
+const UNMOUNTED_PATH_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "DataPlaces")]
@@ -24,13 +31,24 @@ pub struct LastBoot {
     /// As in [`ServiceStatus::Running`].
     pub(super) with_data: Option<Vec<String>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    image: Option<BootedImage>,
+    pub(super) image: Option<BootedImage>,
     /// By the secret's name.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     secret_versions: BTreeMap<String, u64>,
     /// The disk has since been replaced with one that came without such a record.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     is_outdated: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub(super) settings: Option<Arc<BootSettings>>,
+    /// Set once this image has run well on this data: the checks that it passed, if it had any.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub(super) passed_checks: Option<PassedChecks>,
+    /// The data has come from this snapshot, together with its image and its settings.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub(super) returned_to: Option<SnapshotId>,
+    /// As in [`VmReport::UnmountedData`].
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    unmounted: Vec<Arc<str>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,11 +61,17 @@ pub(super) struct BootedImage {
 impl LastBoot {
     /// The record of a disk from a backup. It counts as outdated, because `mounted` may be a guess.
     pub(super) fn restored(image: BootedImage, mounted: Vec<String>, with_data: Option<Vec<String>>) -> LastBoot {
-        LastBoot { mounted, with_data, image: Some(image), secret_versions: BTreeMap::new(), is_outdated: true }
+        LastBoot { mounted, with_data, image: Some(image), is_outdated: true, ..LastBoot::default() }
     }
 
     pub(super) fn image(&self) -> Option<&str> {
         Some(&self.image.as_ref()?.name)
+    }
+
+    /// The report may be from an earlier boot, before a directory got its volume.
+    pub(super) fn unmounted_data(&self) -> Vec<&str> {
+        let is_on_volume = |dir: &str| self.mounted.iter().any(|path| Path::new(dir).starts_with(path));
+        self.unmounted.iter().map(|dir| &**dir).filter(|dir| !is_on_volume(dir)).collect()
     }
 
     pub(super) fn rename_image(&mut self, old: &str, new: &str) {
@@ -83,7 +107,7 @@ impl Boot {
     }
 
     /// The image that has last run on its data.
-    pub(crate) fn last_image(&self) -> Option<&str> {
+    pub fn last_image(&self) -> Option<&str> {
         self.last_boot.as_ref()?.image()
     }
 
@@ -91,7 +115,13 @@ impl Boot {
         if let Some(boot) = self.last_boot.as_mut().filter(|_| rules.records_last_boot()).map(Arc::make_mut) {
             boot.image = None;
             boot.is_outdated = true;
+            (boot.settings, boot.passed_checks, boot.returned_to) = (None, None, None);
         }
+    }
+
+    /// The directories with files that its service has written outside volumes, and that another image would lack.
+    pub fn unmounted_data(&self) -> Vec<&str> {
+        self.last_boot.as_deref().map(LastBoot::unmounted_data).unwrap_or_default()
     }
 
     /// The directories that are known to have had a volume when its present disk last booted.
@@ -113,11 +143,39 @@ impl VmDraft {
             }
             VmReport::Service(ServiceStatus::Preparing) => record_secrets(self, state),
             VmReport::Service(ServiceStatus::Running { .. }) => {
-                self.boot.last_boot_mut().image = current_image(self, state);
+                let image = current_image(self, state);
+                if state.rules().records_versions() {
+                    self.record_version(image.as_ref());
+                }
+                self.boot.last_boot_mut().image = image;
                 self.boot.last_boot_mut().is_outdated = false;
             }
             _ => {}
         }
+    }
+
+    /// A restart with other settings leaves `passed_checks`: the data is still that of an image that has worked, and
+    /// an update must keep it even if it comes before the next check.
+    fn record_version(&mut self, image: Option<&BootedImage>) {
+        let settings = BootSettings::of(self.effective_spec());
+        let boot = self.boot.last_boot_mut();
+        if boot.image.as_ref() != image {
+            boot.unmounted.clear();
+            boot.passed_checks = None;
+        }
+        if boot.settings.as_deref() != Some(&settings) {
+            boot.settings = Some(settings.into());
+        }
+    }
+
+    pub(super) fn unmounted_data_reported(&mut self, dirs: &[String]) -> VmTransition {
+        let dirs = dirs.iter().take(UNMOUNTED_DIRS_MAX);
+        let dirs = Vec::from_iter(dirs.map(|dir| truncate_message(dir, UNMOUNTED_PATH_BYTES_MAX)));
+        if self.boot.last_boot.as_ref().is_none_or(|boot| boot.unmounted == dirs) {
+            return VmTransition::Unchanged;
+        }
+        self.boot.last_boot_mut().unmounted = dirs;
+        VmTransition::Observed
     }
 
     /// Gives a snapshot that does not know its image the one that the VM would start with, so that a revert has one.
@@ -145,6 +203,12 @@ impl VmDraft {
         let Some(image) = snapshot.image().filter(|_| snapshot.reverts_image) else { return };
         for spec in vm.power.run.started_spec.iter_mut().chain([&mut vm.spec]) {
             image.clone_into(&mut Arc::make_mut(spec).image);
+        }
+        let settings = snapshot.last_boot.as_ref().and_then(|boot| boot.settings.as_deref());
+        let has_its_settings =
+            snapshot.reverts_settings || settings.is_none_or(|own| *own == BootSettings::of(&vm.spec));
+        if rules.records_versions() && has_its_settings {
+            vm.boot.last_boot_mut().returned_to = Some(id);
         }
     }
 }

@@ -70,6 +70,7 @@ pub(super) mod table;
 pub(super) mod upgrade;
 pub(super) mod uploads;
 mod verbs;
+pub mod version;
 pub mod visitors;
 
 pub use affinity::breaks_anti_affinity;

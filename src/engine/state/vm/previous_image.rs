@@ -1,6 +1,7 @@
 //! A container's way back: the last image, other than the one in its spec, with which its service has run well.
 
 use super::service_state;
+use super::spec::{BootSettings, PassedChecks};
 use crate::rules::Rules;
 use crate::{ActualState, Boot, HealthState, State, Vm, VmSpec};
 
@@ -40,6 +41,13 @@ pub(super) fn record_if_good(vm: &mut Vm, rules: Rules) {
     vm.boot.good_images.retain(|name| *name != image);
     vm.boot.good_images.insert(0, image);
     vm.boot.good_images.truncate(GOOD_IMAGES_MAX);
+    if rules.records_versions() {
+        let (settings, checks) = (BootSettings::of(vm.effective_spec()), PassedChecks::of(&vm.spec));
+        let boot = vm.boot.last_boot_mut();
+        // It has no settings yet if it was started under older rules.
+        boot.settings.get_or_insert_with(|| settings.into());
+        boot.passed_checks = Some(checks);
+    }
 }
 
 /// Called before the VM gets another image. Its last report may be older than these rules.

@@ -135,6 +135,7 @@ impl VmDraft {
                 | VmReport::ExpiryDue
                 | VmReport::Idle
                 | VmReport::KeptAwake { .. }
+                | VmReport::UnmountedData(_)
                 | VmReport::HostdevProblems(_)
                 | VmReport::Wake
                 | VmReport::GrowFailed { .. }

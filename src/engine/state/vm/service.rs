@@ -233,7 +233,7 @@ pub(super) fn check_container_attributes(state: &State, spec: &VmSpec, is_contai
 }
 
 /// Only the owner of a secret can give it to a VM, and only to their own.
-pub(super) fn check_secrets(
+pub(crate) fn check_secrets(
     tx: &Transaction<'_>,
     owner: &str,
     old: Option<&VmSpec>,

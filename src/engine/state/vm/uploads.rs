@@ -93,6 +93,13 @@ fn hashes_of(vm: &Vm) -> impl Iterator<Item = &str> {
     saved.chain(&vm.power.run.started_spec).chain([&vm.spec]).flat_map(|spec| hashes_in(spec))
 }
 
+/// The uploads that a rollback may need.
+fn hashes_of_versions(vm: &Vm) -> impl Iterator<Item = &str> {
+    let boots = vm.volume.snapshots.iter().flat_map(|snapshot| &snapshot.last_boot).chain(&vm.boot.last_boot);
+    let files = boots.flat_map(|boot| &boot.settings).flat_map(|settings| &settings.service.files);
+    files.filter_map(|file| file.upload.as_deref())
+}
+
 /// Stores the user's upload `prefix` followed by the chunk. The prefix then expires like any unused upload.
 pub(crate) fn store_upload(tx: &mut Transaction<'_>, prefix: Option<&str>, chunk: &[u8]) -> Result<Reply, Refusal> {
     // What has expired must not count against the limits.
@@ -119,7 +126,7 @@ pub(crate) fn store_upload(tx: &mut Transaction<'_>, prefix: Option<&str>, chunk
 /// A user is charged for what they have sent lately, and for what their VMs refer to.
 fn check_limits(state: &State, user: &str) -> Result<(), Refusal> {
     let own_vms = state.vms.iter().filter(|vm| *vm.owner == *user);
-    let in_own_vms = BTreeSet::from_iter(own_vms.flat_map(|vm| hashes_of(vm)));
+    let in_own_vms = BTreeSet::from_iter(own_vms.flat_map(|vm| hashes_of(vm).chain(hashes_of_versions(vm))));
     let (mut own_bytes, mut all_bytes) = (0, 0);
     for (sha256, upload) in &state.uploads.by_sha256 {
         let bytes = upload.contents.len().max(CHARGED_BYTES_MIN);
@@ -176,7 +183,7 @@ pub(crate) fn expire_uploads(state: &mut State) {
 
 fn sweep(state: &mut State) {
     let now_ms = state.now().millis();
-    let in_use = BTreeSet::from_iter(state.vms.iter().flat_map(|vm| hashes_of(vm)));
+    let in_use = BTreeSet::from_iter(state.vms.iter().flat_map(|vm| hashes_of(vm).chain(hashes_of_versions(vm))));
     let mut kept = OrdMap::new();
     for (sha256, upload) in &state.uploads.by_sha256 {
         let mut claims = OrdMap::new();

@@ -9,13 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_guest::service::Settings;
-use rustix::mount::{MountFlags, mount};
 
 use super::{BUSYBOX, systems};
 use crate::reader::container::{SOURCES_FILE, Sources};
 use crate::subprocess::say;
-
-const IMAGE_DIR: &str = "/.blixard/private/image";
 
 pub(super) struct FirstFiles {
     /// It has a line for each of `covered`, and is on the disk so that it follows a revert or a restore.
@@ -79,10 +76,7 @@ fn update_record(record: &Path, text: &str) {
 
 fn copy_from_image(dir: &Path, target: &Path) -> io::Result<()> {
     say(&format!("{} had another volume, so the new one gets only the image's files", dir.display()));
-    if fs::create_dir(IMAGE_DIR).is_ok() {
-        mount(systems::booted()?.image_device, IMAGE_DIR, "squashfs", MountFlags::RDONLY, None)?;
-    }
-    let source = Path::new(IMAGE_DIR).join(dir.strip_prefix("/").unwrap_or(dir));
+    let source = systems::mount_image()?.join(dir.strip_prefix("/").unwrap_or(dir));
     if source.is_dir() { copy(&source, target) } else { Ok(()) }
 }
 

@@ -1,15 +1,28 @@
 //! The supervisor's requests to the host.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use blixard_guest::service::{ExtentHeader, Message};
+
+/// The guest powers off even if its host's daemon hangs, or has no quorum.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Host(pub(super) UnixStream);
 
 impl Host {
     pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
         self.0.write_all(message.print().as_bytes()).map_err(lost)
+    }
+
+    /// Returns when the host has handled all messages, because only then does it close its own end.
+    pub(super) fn close(mut self) -> io::Result<()> {
+        self.0.shutdown(Shutdown::Write)?;
+        self.0.set_nonblocking(false)?;
+        self.0.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+        self.0.read(&mut [0]).map(drop)
     }
 
     /// Calls `store` with the offset and the data of each extent of the answer. Returns the file's size.

@@ -9,8 +9,10 @@ pub(super) mod pid1;
 mod prepare;
 mod processes;
 pub(super) mod relay;
+mod scratch;
 mod supervisor;
 mod systems;
+mod unmounted;
 mod volumes;
 pub(super) mod watch;
 

@@ -6,12 +6,13 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_guest::service::{Message, Settings};
+use blixard_guest::service::{Message, RunningService, Settings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::entry_point::EntryPoint;
 use super::host::Host;
 use super::output::flush_console;
+use super::unmounted::UnmountedData;
 use super::watch::{DeviceEvents, DirectoryEvents};
 use super::{
     SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, kernel_argument, prepare, relay, systems, volumes,
@@ -35,7 +36,7 @@ pub(super) fn run() -> io::Result<ExitCode> {
     };
     listener.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut reporter = Reporter { listener: listener.try_into()?, host };
+        let mut reporter = Reporter { listener: listener.try_into()?, host, service: RunningService::default() };
         let mut stop = signal(SignalKind::terminate())?;
         let outcome = async { supervise(&settings?, &mut reporter, &mut stop).await }.await;
         flush_console();
@@ -69,6 +70,7 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     if has_command {
         kept_shares::record_service_start()?;
     }
+    let mut data = UnmountedData::new(settings)?;
     let entry_point = EntryPoint::start(&config, settings)?;
     let ended = async {
         let Some(entry_point) = entry_point else {
@@ -87,13 +89,15 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
             volumes::grow_all(&settings.mounts);
         }
     };
-    tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        never = reporter.report_running(unmounted) => match never {},
+        never = reporter.report_running(unmounted, &mut data) => match never {},
         outcome = ended => outcome,
         never = growing => never,
         never = volumes::flush_during_start_up(&settings.mounts) => match never {},
-    }
+    };
+    reporter.report_last_data(&mut data, outcome.is_ok()).await;
+    outcome
 }
 
 async fn await_shares(reporter: &mut Reporter) -> io::Result<()> {
@@ -110,6 +114,7 @@ async fn await_shares(reporter: &mut Reporter) -> io::Result<()> {
 struct Reporter {
     listener: tokio::net::UnixListener,
     host: Option<Host>,
+    service: RunningService,
 }
 
 impl Reporter {
@@ -126,26 +131,43 @@ impl Reporter {
     }
 
     /// `empty` are the directories whose first file the host must hear of.
-    async fn report_running(&mut self, mut empty: Vec<&String>) -> Infallible {
+    async fn report_running(&mut self, mut empty: Vec<&String>, data: &mut UnmountedData) -> Infallible {
         let mut steady = std::pin::pin!(tokio::time::sleep(STEADY_AFTER));
-        let mut is_steady = false;
-        let mut with_data = Vec::new();
         loop {
-            with_data.extend(empty.extract_if(.., |dir| has_files(dir)).cloned());
+            self.service.with_data.extend(empty.extract_if(.., |dir| has_files(dir)).cloned());
+            self.service.unmounted_data.clone_from(&data.dirs);
+            let is_steady = self.service.is_steady;
             tokio::select! {
                 biased;
-                never = self.announce(Message::Running { is_steady, with_data: with_data.clone() }) => match never {},
+                never = self.announce(Message::Running(self.service.clone())) => match never {},
                 () = &mut steady, if !is_steady => {
-                    is_steady = true;
+                    self.service.is_steady = true;
                     systems::mark_steady();
                 }
                 watched = first_file(&empty), if !empty.is_empty() => {
                     if watched.is_err() {
                         // Assume the worst.
-                        with_data.extend(empty.drain(..).cloned());
+                        self.service.with_data.extend(empty.drain(..).cloned());
                     }
                 }
+                () = data.changed() => {}
             }
+        }
+    }
+
+    /// A service may write its files only as it stops, as Redis does. The snapshot of an update must record those.
+    async fn report_last_data(&mut self, data: &mut UnmountedData, powers_off: bool) {
+        data.scan().await;
+        let had_data = self.service.unmounted_data.as_ref().is_some_and(|dirs| !dirs.is_empty());
+        if !had_data && data.dirs.as_ref().is_none_or(Vec::is_empty) {
+            return;
+        }
+        self.service.unmounted_data.clone_from(&data.dirs);
+        self.host.take_if(|host| host.send(&Message::Running(self.service.clone())).is_err());
+        if let Some(host) = self.host.take_if(|_| powers_off) {
+            // The host may kill the VM while it waits.
+            rustix::fs::sync();
+            let _powers_off_anyway = host.close();
         }
     }
 }

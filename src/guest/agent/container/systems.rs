@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use blixard_guest::service::{Message, RESTORED_SYSTEM, Settings};
+use rustix::mount::{MountFlags, mount};
 use rustix::system::{RebootCommand, reboot};
 
 use super::CHANGES_DIR;
@@ -16,11 +17,12 @@ use crate::subprocess::say;
 const STEADY: &str = "steady";
 /// Like `current`, for the system that init has mounted.
 const BOOTED_FILE: &str = "/.blixard/private/system";
+const IMAGE_DIR: &str = "/.blixard/private/image";
 
 pub(super) struct System {
     /// The parent of its `upper`.
     pub(super) dir: PathBuf,
-    pub(super) image_device: &'static str,
+    image_device: &'static str,
 }
 
 /// The system that guest-image/container has mounted.
@@ -30,6 +32,19 @@ pub(super) fn booted() -> io::Result<System> {
         return Ok(System { dir: CHANGES_DIR.into(), image_device: "/dev/vda1" });
     }
     Ok(System { dir: Path::new(CHANGES_DIR).join("systems").join(name), image_device: "/dev/loop0" })
+}
+
+/// Returns a directory with the booted image, without the VM's changes.
+pub(super) fn mount_image() -> io::Result<PathBuf> {
+    let device = booted()?.image_device;
+    if fs::create_dir(IMAGE_DIR).is_ok()
+        && let Err(error) = mount(device, IMAGE_DIR, "squashfs", MountFlags::RDONLY, None)
+    {
+        // The next call must not take the empty directory for the image.
+        fs::remove_dir(IMAGE_DIR)?;
+        return Err(error.into());
+    }
+    Ok(IMAGE_DIR.into())
 }
 
 /// Reboots into the wanted system, unless it runs.

@@ -14,12 +14,22 @@ const KERNEL_GROUP: u32 = 1;
 pub(crate) struct DirectoryEvents(Receiver);
 
 impl DirectoryEvents {
-    pub(crate) fn watch(dirs: &[impl AsRef<Path>]) -> io::Result<DirectoryEvents> {
+    pub(super) fn new() -> io::Result<DirectoryEvents> {
         let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        for dir in dirs {
-            inotify::add_watch(&events, dir.as_ref(), WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::DELETE)?;
-        }
         Receiver::from_owned_fd_unchecked(events).map(DirectoryEvents)
+    }
+
+    pub(crate) fn watch(dirs: &[impl AsRef<Path>]) -> io::Result<DirectoryEvents> {
+        let events = DirectoryEvents::new()?;
+        for dir in dirs {
+            events.add(dir.as_ref())?;
+        }
+        Ok(events)
+    }
+
+    pub(super) fn add(&self, dir: &Path) -> io::Result<()> {
+        inotify::add_watch(&self.0, dir, WatchFlags::CREATE | WatchFlags::MOVE | WatchFlags::DELETE)?;
+        Ok(())
     }
 
     pub(crate) async fn next(&self) {

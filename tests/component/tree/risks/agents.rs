@@ -76,8 +76,9 @@ impl Scene {
             ("agent", []) => vec![VmReport::GuestReady],
             ("serving", []) => {
                 let status = ServiceStatus::Running { is_steady: true, with_data: Some(Vec::new()) };
-                vec![VmReport::Service(ServiceStatus::Preparing), VmReport::Service(status)]
+                vec![VmReport::GuestReady, VmReport::Service(ServiceStatus::Preparing), VmReport::Service(status)]
             }
+            ("wrote", &[dir]) => vec![VmReport::UnmountedData(vec![dir.into()])],
             ("idle", []) => vec![VmReport::Idle],
             ("crash", []) => vec![VmReport::Failed { message: "it crashed".into(), may_retry: false }],
             ("used", &[path, percent]) => {

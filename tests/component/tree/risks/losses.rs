@@ -68,6 +68,26 @@ const VM_SETTINGS: &[Example] = &[
         "vms/db set mount-=data",
         "vms/db set mount=data:/data:ro",
     ]),
+    example("update-drops-data", "the new version of db starts without the files in /srv/files", [
+        "@unmounted",
+        "vms/db update image=box2",
+        "vms/db set env=A=1; vms/db update settings=yes",
+    ]),
+    example("update-removes-left-data", "with the files that the last one has left", [
+        "@unmounted; vms/db update image=box2; ! serving db",
+        "vms/db update image=box",
+        "vms/db update",
+    ]),
+    example("image-drops-data", "db starts without the files in /srv/files", [
+        "@unmounted",
+        "vms/db set image=box2",
+        "vms/db set image=box2; vms/db set image=box",
+    ]),
+    example("image-drops-data", "with image=box, 'blixard keep db' moves them", [
+        "@unmounted",
+        "apply vm name=db image=box2 mount=data:/data",
+        "apply vm name=db image=box mount=data:/data env=A=1",
+    ]),
     example("changes-left-behind", "stay behind with its old image", [
         "@container; vms/new name=site image=box; vms/site start",
         "vms/site set image=box2",
@@ -151,9 +171,40 @@ const VM_VERBS: &[Example] = &[
         "vms/db set cpus=2; vms/db update image=box2",
         "vms/db update image=box2",
     ]),
+    example("update-leaves-settings", "'blixard update db --settings'", [
+        "@container; ! serving db",
+        "vms/db set cpus=2; vms/db update",
+        "vms/db update",
+    ]),
+    example("rollback-discards", "returns db to image box, to cpus=1, and to the data", [
+        "@container; ! serving db; vms/db set cpus=2; vms/db update image=box2; ! serving db",
+        "vms/db rollback",
+        "vms/db rollback; ! serving db; vms/db rollback",
+    ]),
+    example("rollback-repeated", "so nothing changes", [
+        "@container; ! serving db; vms/db update image=box2; ! serving db",
+        "vms/db rollback; ! serving db; vms/db rollback",
+        "vms/db rollback",
+    ]),
+    example("rollback-skips-volume", "gets the present data of volume 'rows'", [
+        "@container; volumes/new name=rows size=1G; vms/db set mount=rows:/data; vms/db restart; ! serving db; \
+         vms/db update image=box2; ! serving db; vms/db kill",
+        "vms/db detach volume=rows; vms/db attach volume=rows; vms/db rollback",
+        "vms/db rollback",
+    ]),
+    example("rollback-keeps-others", "blixard snapshot revert store before-db-1", [
+        "@container; ! serving db; vms/new name=store image=box; vms/store start; ! serving store; vms/db set after=store",
+        "vms/db update image=box2 snapshot=store; ! serving db; vms/db rollback",
+        "vms/db update image=box2; ! serving db; vms/db rollback",
+    ]),
+    example("revert-keeps-settings", "'blixard rollback db'", [
+        "@container; ! serving db",
+        "vms/db set cpus=2; vms/db update image=box2; ! serving db; vms/db revert name=before-update-1 with-image=yes",
+        "vms/db update image=box2; ! serving db; vms/db revert name=before-update-1 with-image=yes",
+    ]),
     example("update-failed-before", "its last update has failed", [
         "@container; ! serving db",
-        "vms/db update image=box2; ! crash db; vms/db update image=box2",
+        "vms/db set check=tcp:80; vms/db update image=box2; ! serving db; ! crash db; vms/db update image=box2",
         "vms/db update image=box",
     ]),
 ];

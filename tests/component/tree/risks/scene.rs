@@ -21,6 +21,7 @@ const SETUPS: &[(&str, &str)] = &[
     ("volume", "volumes/new name=data size=8M; @web; vms/web attach volume=data"),
     ("images", "! image box; ! image box2"),
     ("container", "@images; volumes/new name=data size=8M; vms/new name=db image=box mount=data:/data; vms/db start"),
+    ("unmounted", "@container; ! serving db; ! wrote db /srv/files"),
     ("secret", "! secret pw ann; ann: vms/new name=db disk=64M secret=PW:pw; vms/db start"),
     ("plan", "backups/new name=nightly dir=/backups every=daily verify-every=weekly"),
     ("saved", "@web; vms/web set tags=prod; @plan; backups/nightly set tag=prod; ! backup"),

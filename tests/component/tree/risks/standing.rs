@@ -71,6 +71,26 @@ const VM_STORAGE: &[Example] = &[
         "vms/new image=box",
         "vms/new image=box mount=data:/data",
     ]),
+    example("data-unmounted", "'blixard keep db' moves them", [
+        "@container; ! serving db",
+        "! wrote db /srv/files",
+        "! wrote db /data/files",
+    ]),
+    example("data-unmounted", "an update would drop", [
+        "! image box volume; vms/new name=db image=box; vms/db start; ! serving db",
+        "! wrote db /srv/files",
+        "! wrote db /data",
+    ]),
+    example("data-left-behind", "'blixard rollback db' gets them back", [
+        "@container; ! serving db",
+        "! wrote db /srv/files; vms/db update image=box2; ! serving db",
+        "vms/db update image=box2; ! serving db; ! wrote db /srv/files",
+    ]),
+    example("data-left-behind", "in snapshot before-update-1", [
+        "@unmounted; volumes/new name=files size=8M; vms/db set mount+=files:/srv/files",
+        "vms/db update image=box2; ! serving db",
+        "vms/db restart; ! serving db; vms/db update image=box2; ! serving db",
+    ]),
     example("mount-detached", "is not attached", [
         "@container; vms/db stop",
         "vms/db detach volume=data",

@@ -158,6 +158,16 @@ fn the_data_of_a_service_outlasts_its_image() {
 }
 
 #[test]
+fn a_stack_is_deployed_and_a_bad_migration_loses_no_row() {
+    run(with_ingress, 1, "up up-migration clean-up");
+}
+
+#[test]
+fn the_keys_of_a_redis_without_a_volume_are_noticed_and_moved() {
+    run(local, 1, "services redis-data clean-up");
+}
+
+#[test]
 fn a_command_runs_in_the_clients_directory() {
     run(local, 2, "cpu");
 }
@@ -238,6 +248,11 @@ mod soak {
     #[test]
     fn a_guest_that_is_paused_as_it_arrives_has_active_disks() {
         run(shared, 3, "migration-pause");
+    }
+
+    #[test]
+    fn the_keys_of_a_redis_outlast_an_early_update_and_a_failed_move() {
+        run(local, 1, "services redis-data redis-data-faults");
     }
 
     #[test]
@@ -458,6 +473,16 @@ mod soak {
         #[test]
         fn a_visitor_waits_for_an_update_with_default_checks_and_its_rollback() {
             run(with_ingress, 1, "update-visitors");
+        }
+
+        #[test]
+        fn a_stack_keeps_its_rows_through_good_and_bad_versions_and_settings() {
+            run(with_ingress, 1, "up up-settings up-migration clean-up");
+        }
+
+        #[test]
+        fn up_takes_vms_in_every_state() {
+            run(with_ingress, 1, "up-cases clean-up");
         }
 
         #[test]

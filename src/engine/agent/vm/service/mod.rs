@@ -17,7 +17,7 @@ use blixard_engine_state::{Command, State, Vm, VmId, VmReport};
 use blixard_guest::Feature;
 use blixard_guest::client::{ClientError, GuestClient, is_unsupported};
 use blixard_guest::script::ScriptError;
-use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, Settings, Supervisor};
+use blixard_guest::service::{Message, Mount, RESTORED_SYSTEM, RunningService, Settings, Supervisor};
 use blixard_text::Refusal;
 use blixard_util::backoff::Backoff;
 
@@ -142,9 +142,8 @@ impl ServiceFollower {
                 self.report(ServiceStatus::AwaitingShare(path.into())).await;
                 Ok(())
             }
-            Message::Running { is_steady, with_data } => {
-                let with_data = known_volumes(&self.shared.engine.state(), &vm, &with_data);
-                self.report(ServiceStatus::Running { is_steady, with_data }).await;
+            Message::Running(service) => {
+                self.report_running(&vm, service).await;
                 Ok(())
             }
             Message::Failed(reason) => {
@@ -155,8 +154,23 @@ impl ServiceFollower {
         }
     }
 
+    async fn report_running(&self, vm: &Vm, RunningService { is_steady, with_data, unmounted_data }: RunningService) {
+        let with_data = known_volumes(&self.shared.engine.state(), vm, &with_data);
+        self.report(ServiceStatus::Running { is_steady, with_data }).await;
+        // The status has gone first, because with another image it empties the list.
+        let state = self.shared.engine.state();
+        let (Some(dirs), Some(vm)) = (unmounted_data, state.vms.get(vm.id)) else { return };
+        if state.rules().records_unmounted_data() && dirs != vm.boot.unmounted_data() {
+            self.submit(VmReport::UnmountedData(dirs)).await;
+        }
+    }
+
     async fn report(&self, status: ServiceStatus) {
-        let command = Command::VmReport { vm: self.vm, generation: self.generation, report: VmReport::Service(status) };
+        self.submit(VmReport::Service(status)).await;
+    }
+
+    async fn submit(&self, report: VmReport) {
+        let command = Command::VmReport { vm: self.vm, generation: self.generation, report };
         if let Err(refusal) = self.shared.report(command).await {
             blixard_util::debug!(vm = %self.vm, %refusal, "the service's report arrived after its run had ended");
         }

@@ -1,15 +1,18 @@
 //! Chooses the next step of an update. It changes nothing.
 
+use super::predecessors::{self, Progress};
 use super::{Phase, Update, Verification};
 use crate::operation::admit::holder;
 use crate::vm::ServiceStatus;
-use crate::{ActualState, DesiredState, HealthState, OperationKind, SnapshotId, SnapshotPhase, State, Vm};
+use crate::{ActualState, DesiredState, HealthState, OperationKind, SnapshotId, SnapshotPhase, State, Vm, VmId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     Stop,
     TakeSnapshot,
-    /// The snapshot of the old version is ready.
+    /// The snapshot of the old version is ready, and this VM of `after=` has none yet.
+    SavePredecessor(SnapshotId, VmId),
+    /// All snapshots of the old version are ready.
     SwitchImage(SnapshotId),
     /// The snapshot of the failed state is ready.
     Revert(SnapshotId),
@@ -51,8 +54,13 @@ pub(super) fn next_step(state: &State, vm: &Vm, update: &Update) -> Option<Step>
         Phase::Stopping => (!vm.power.is_active() && are_disks_free).then_some(Step::TakeSnapshot),
         Phase::Saving(id) => match vm.volume.snapshot(id).map(|snapshot| snapshot.phase) {
             Some(SnapshotPhase::Taking) => None,
-            Some(SnapshotPhase::Ready) if update.failure.is_none() => Some(Step::SwitchImage(id)),
-            Some(SnapshotPhase::Ready) => are_disks_free.then_some(Step::Revert(id)),
+            Some(SnapshotPhase::Ready) if update.is_going_back() => are_disks_free.then_some(Step::Revert(id)),
+            Some(SnapshotPhase::Ready) => match predecessors::progress(state, &update.predecessors) {
+                Progress::Done => Some(Step::SwitchImage(id)),
+                Progress::Waiting => None,
+                Progress::Due(other) => Some(Step::SavePredecessor(id, other)),
+                Progress::Failed(reason) => Some(Step::Abort(reason)),
+            },
             _ => Some(Step::Abort(disk_job_error(vm).unwrap_or("its snapshot is gone").to_owned())),
         },
         Phase::Reverting(_) if vm.operations.has(OperationKind::Revert) => None,

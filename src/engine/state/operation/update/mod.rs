@@ -1,6 +1,6 @@
-//! The verb `update`: gives a container's VM another image, and keeps a way back.
+//! The verbs `update` and `rollback`: give a container's VM another [version](crate::vm::version), and keep a way back.
 //!
-//! The state machine drives it with the ordinary transitions, so it needs neither its client nor a running daemon.
+//! The state machine drives them with the ordinary transitions, so they need neither their client nor a running daemon.
 //! `decide` chooses the next step after every entry, and `step` takes it.
 //!
 //! ```text
@@ -10,13 +10,21 @@
 //!              stopping ─▶ saving ─▶ reverting ─▶ verifying ─▶ failed
 //! ```
 //!
+//! The verb `rollback` takes only the second line, and ends with `done`.
+//!
 //! Any step that cannot be taken leads to `ending`, which starts the VM again if the update has stopped it.
 
 mod decide;
+mod fallback;
+pub mod predecessors;
 pub(crate) mod step;
 pub(crate) mod verb;
 
-use crate::{OperationKind, Snapshot, SnapshotId, SnapshotOrigin, Vm, VmDraft, VmOperations, Work};
+pub use fallback::fallback;
+pub(crate) use fallback::fallback_by_image;
+
+use crate::{OperationKind, Snapshot, SnapshotId, Vm, VmDraft, VmId, VmOperations, Work};
+use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -33,6 +41,18 @@ pub struct Update {
     fallback: Option<SnapshotId>,
     /// Why the new version has failed. The update is rolling back from then on.
     failure: Option<Arc<str>>,
+    /// It is the verb `rollback`, so `image` and `fallback` are those of the version that it returns to.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub is_rollback: bool,
+    /// The pending settings are part of the new version, so they must not outlast an update that ends early.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    takes_settings: bool,
+    /// The settings that its revert or its early end has changed.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    undone: Option<Arc<str>>,
+    /// The VMs that get a snapshot after its own, each with that snapshot once it has been requested.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    predecessors: Vec<(VmId, Option<SnapshotId>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +96,10 @@ impl Update {
         self.phase != Phase::Waiting
     }
 
+    fn is_going_back(&self) -> bool {
+        self.is_rollback || self.failure.is_some()
+    }
+
     /// When it gives up waiting for a start or for checks, in cluster time.
     pub fn deadline_ms(&self) -> Option<u64> {
         if let Phase::Verifying(verification) = self.phase { Some(verification.deadline_ms) } else { None }
@@ -83,12 +107,13 @@ impl Update {
 
     /// What it is doing, for the VM's status.
     pub fn describe_phase(&self) -> &'static str {
-        let is_rolling_back = self.failure.is_some();
+        let (is_rolling_back, has_failed) = (self.is_going_back(), self.failure.is_some());
         match self.phase {
             Phase::Waiting => "waiting for other work on its disks",
-            Phase::Stopping if is_rolling_back => "stopping the failed version",
+            Phase::Stopping if has_failed => "stopping the failed version",
+            Phase::Stopping if is_rolling_back => "stopping the new version",
             Phase::Stopping => "stopping the old version",
-            Phase::Saving(_) if is_rolling_back => "taking a snapshot of the failed state",
+            Phase::Saving(_) if has_failed => "taking a snapshot of the failed state",
             Phase::Saving(_) => "taking a snapshot",
             Phase::Reverting(_) => "rolling back",
             Phase::Verifying(_) if is_rolling_back => "checking the old version",
@@ -106,18 +131,6 @@ impl VmOperations {
     pub(crate) fn update_mut(&mut self) -> Option<&mut Update> {
         if let Work::Update(update) = &mut self.get_mut(OperationKind::Update)?.work { Some(update) } else { None }
     }
-}
-
-/// The snapshot that undoes the VM's failed update. None once the VM is back at a version that has worked.
-pub fn fallback(vm: &Vm) -> Option<&Snapshot> {
-    let snapshot = vm.volume.snapshot(vm.operations.last.update_failure.as_ref()?.fallback?)?;
-    if snapshot.image() != Some(&vm.spec.image) {
-        return Some(snapshot);
-    }
-    // The version before this update may be that of an earlier one that has failed too.
-    let good_image = vm.boot.good_images.first().filter(|image| **image != vm.spec.image)?;
-    let mut snapshots = vm.volume.snapshots.iter();
-    snapshots.rfind(|earlier| earlier.origin == SnapshotOrigin::Update && earlier.image() == Some(good_image))
 }
 
 /// True if a running update leads to this image, or may go back to it.

@@ -1,5 +1,6 @@
 //! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
 
+mod boot_settings;
 mod file;
 mod lists;
 mod os;
@@ -11,6 +12,8 @@ mod table;
 mod tests;
 
 pub use crate::support::guest_path::FilePlace;
+pub use boot_settings::BootSettings;
+pub(super) use boot_settings::PassedChecks;
 pub use file::GuestFile;
 pub use lists::ListEdit;
 pub use os::Os;

@@ -29,7 +29,7 @@ pub(crate) use verbs::{begin_revert, remove, revert, take, take_for_update, take
 
 use crate::support::keyword_enum::words;
 use crate::vm::LastBoot;
-use crate::{SnapshotId, Vm, Volume};
+use crate::{SnapshotId, Vm, VmId, Volume};
 use blixard_text::attrs::shown;
 use blixard_text::{Message, Refusal, message};
 use blixard_util::added;
@@ -67,10 +67,12 @@ words!(
         Schedule = "schedule",
         /// For the duration of a backup. The VM's next backup removes it.
         Backup = "backup",
-        /// By `update`. A later update that succeeds removes it.
+        /// By `update`. A later update that succeeds removes it, unless it has the last version that has worked.
         Update = "update",
         /// Before a revert of protected data. The next such revert that succeeds removes it.
         Revert = "revert",
+        /// By `rollback`. Only a user removes it.
+        Rollback = "rollback",
     }
 );
 
@@ -113,6 +115,24 @@ pub struct Snapshot {
     /// The names of the volumes that were part of it, and have been deleted.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub deleted_volumes: Vec<Arc<str>>,
+    /// The current or last revert to it is a rollback, and so returns to its boot settings too.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub reverts_settings: bool,
+    /// An update has left a version that had worked, and this is its data.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub has_good_version: bool,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub taken_for: Option<DependentUpdate>,
+}
+
+/// The update of another VM that has taken a snapshot of this one, because its new version may change this one's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DependentUpdate {
+    pub vm: VmId,
+    /// That VM's own snapshot from the same moment.
+    pub snapshot: SnapshotId,
+    /// An update of that VM has succeeded since, so the next success removes the snapshot.
+    pub has_outlived_success: bool,
 }
 
 impl Snapshot {
@@ -142,6 +162,9 @@ impl Snapshot {
             reverts_image: false,
             is_routine: false,
             deleted_volumes: Vec::new(),
+            reverts_settings: false,
+            has_good_version: false,
+            taken_for: None,
         }
     }
 

@@ -35,7 +35,7 @@ pub(crate) fn take(
         SnapshotOrigin::User => "snap",
         SnapshotOrigin::Schedule => "auto",
         SnapshotOrigin::Backup => "backup",
-        SnapshotOrigin::Update | SnapshotOrigin::Revert => {
+        SnapshotOrigin::Update | SnapshotOrigin::Revert | SnapshotOrigin::Rollback => {
             return Err(Refusal::invalid(format!(
                 "invalid origin={origin}: only the verb '{origin}' takes those; leave it out"
             )));
@@ -53,13 +53,14 @@ pub(crate) fn take_temporary(
     begin(tx, vm, None, prefix, SnapshotOrigin::Backup, true)
 }
 
-/// Starts to take the snapshot of an update. The caller checks the quota.
+/// Starts to take the snapshot of an update or a rollback. The caller checks the quota.
 pub(crate) fn take_for_update(
     tx: &Transaction<'_>,
     vm: &mut VmDraft,
     prefix: &str,
+    origin: SnapshotOrigin,
 ) -> Result<(SnapshotId, VmTransition), Refusal> {
-    begin(tx, vm, None, prefix, SnapshotOrigin::Update, false)
+    begin(tx, vm, None, prefix, origin, false)
 }
 
 pub(super) fn begin(
@@ -128,7 +129,7 @@ fn take_safety_snapshot(tx: &Transaction<'_>, vm: &mut VmDraft, target: Snapshot
 /// Starts a revert that has been admitted.
 pub(crate) fn begin_revert(vm: &mut VmDraft, id: SnapshotId, with_image: bool) -> VmTransition {
     let Some(snapshot) = vm.volume.snapshot_mut(id) else { return VmTransition::Unchanged };
-    snapshot.reverts_image = with_image;
+    (snapshot.reverts_image, snapshot.reverts_settings) = (with_image, false);
     let reverting = DiskJobEvent::Reverting.with(&snapshot.name);
     vm.operations.last.disk_job_error = None;
     // Ceph's list of changed extents is not reliable across a rollback.

@@ -59,6 +59,7 @@ pub const STEPS: &[Step] = &[
         Power::Running => vm.begin_process(Origin::Boot),
         power => power == Power::Stopped,
     }),
+    step("vms rollback", "fail_update_and_go_back", |vm| vm.power == Power::Running && vm.begin_process(Origin::Boot)),
     step("vms pause", "blixard pause g", |vm| vm.is_active() && vm.enter(Power::Paused)),
     step("vms suspend", "blixard suspend g", |vm| {
         matches!(vm.power, Power::Running | Power::Suspended) && vm.enter(Power::Suspended)
