@@ -1,7 +1,8 @@
 //! Benchmarks of an incremental backup beside `restic --stdin`, of a recovery beside `restic restore`, of what a
 //! frequent plan writes, of one file from a backup, and of a failover on Ceph. They need root.
 //!
-//! `--only backup|plan|recovery|dump|failover` runs one. `--mib N` sets the data of the recovery.
+//! `--only backup|plan|recovery|dump|mount|failover` runs one, and `dump` includes `mount`.
+//! `--mib N` sets the data of the recovery.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[expect(dead_code, reason = "the tests use all of it")]
@@ -216,6 +217,58 @@ fn dump(gib: u64) {
     }
 }
 
+/// A container has 1,000 files of 3 KB in 20 directories, and five snapshots. Each figure is a median.
+fn mounted_dump() {
+    let lab = Lab::new(1);
+    let nodes = lab::cluster_with_hypervisor("qemu", &lab, 1);
+    let run = |script: &str| shell(&lab, &nodes[0], script);
+    let container = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/make-container");
+    let fill =
+        "for dir in $(seq 20); do mkdir -p /data/$dir; head -c 150k /dev/urandom | split -b 3k - /data/$dir/; done";
+    // The first job and the first reader have their templates made.
+    run(&format!(
+        r#"{container} true '"Cmd": ["sleep", "1d"]' | $B image import box -; $B launch box web memory=256M
+        $B exec -n web -- sh -ec '{fill}'; $B snapshot create web first
+        $B run true image=tiny --follow; $B cp web/first:/data/1/aa warm; sleep 20"#
+    ));
+    let time = |script: &str| {
+        let start = Instant::now();
+        run(script);
+        start.elapsed().as_secs_f64()
+    };
+    let rounds = [(); ROUNDS].map(|()| {
+        // New snapshots have no reader yet.
+        run("rm -rf copy; for old in $($B snapshot list web | awk 'NR > 1 { print $1 }'); do $B snapshot delete web $old; done
+            for n in 0 1 2 3 4 5; do $B snapshot create web s$n; done");
+        let job = time("$B run true image=tiny --follow");
+        let first = time("$B cp web/s0:/data/1/aa first");
+        let copy = time("$B cp -r web/s0:/data copy");
+        let mount = lab.dir().join("dump");
+        let mut dump = nodes[0].command_of(Path::new(env!("CARGO_BIN_EXE_blixard")), &["dump", "web"]);
+        let mut dump = dump.arg(&mount).stdout(Stdio::piped()).spawn().unwrap();
+        dump.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        // A mount exists only in its command's mount namespace.
+        let root = format!("/proc/{}/root{}/snapshots", dump.id(), mount.display());
+        let [search, again] = [(); 2].map(|()| time(&format!("[ $(grep -rc needle {root}/s0/data | wc -l) = 1000 ]")));
+        let versions = time(&format!("[ $(cat {root}/s[1-5]/data/1/aa | wc -c) = 15360 ]"));
+        run(&format!("kill {}", dump.id()));
+        dump.wait().unwrap();
+        [job, first, copy, search, again, versions]
+    });
+    let [job, first, copy, search, again, versions] =
+        [0, 1, 2, 3, 4, 5].map(|column| median(rounds.iter().map(|round| round[column])));
+    println!("1,000 files of 3 KB in the snapshots of a container; median of {ROUNDS}");
+    for (name, seconds, peer, peer_seconds) in [
+        ("the first file of a snapshot", first, "a job in a VM", job),
+        ("grep -r on the mount", search, "cp -r", copy),
+        ("the same again", again, "cp -r", copy),
+        ("one file of five versions", versions, "a job in a VM", job),
+    ] {
+        println!("  {name:<30} {seconds:>6.2} s {:>6.2} x {peer} ({peer_seconds:.2} s)", seconds / peer_seconds);
+    }
+    run("$B kill web");
+}
+
 fn failover() {
     let lab = Lab::new(3);
     let mut nodes = lab::cluster_with_hypervisor("qemu", &lab, 3);
@@ -253,7 +306,7 @@ fn failover() {
 fn main() {
     let option = |name: &str| std::env::args().skip_while(|argument| argument != name).nth(1);
     let only = option("--only").unwrap_or_default();
-    let parts = ["backup", "plan", "recovery", "dump", "failover"];
+    let parts = ["backup", "plan", "recovery", "dump", "mount", "failover"];
     assert!(only.is_empty() || parts.contains(&&*only), "--only takes one of {parts:?}");
     let is_chosen = |name: &str| only.is_empty() || only == name;
     if is_chosen("backup") {
@@ -267,6 +320,9 @@ fn main() {
     }
     if is_chosen("dump") {
         [1, 10].into_iter().for_each(dump);
+    }
+    if is_chosen("dump") || only == "mount" {
+        mounted_dump();
     }
     if is_chosen("failover") {
         failover();

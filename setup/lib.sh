@@ -19,7 +19,7 @@ TEST_PACKAGES="zsh dash procps python3 rsync vim less tmux curl jq socat diod fa
 SLOW_TEST_PACKAGES="flake8 shellcheck mmdebstrap fdisk grub-rescue-pc ipxe systemd ansible-core $STORAGE_PACKAGES
     python3-venv python3-configobj python3-jinja2 python3-jsonpatch python3-requests python3-yaml
     docker-registry libcap2-bin skopeo umoci gvncviewer tigervnc-viewer xvfb python3-pip pebble caddy rust-coreutils
-    mtools python3-matplotlib redis-tools postgresql"
+    mtools python3-matplotlib redis-tools postgresql systemd-journal-remote"
 BENCH_PACKAGES="$STORAGE_PACKAGES beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients
     libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler
     git openssh-sftp-server socat sshfs vde2 curl nginx-light openssl squid wrk caddy linux-perf"

@@ -22,7 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Programs link the library, so it has no part of the server.
     ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
-    ("cli", &["api", "backup", "client", "command", "ninep", "userdata"]),
+    ("cli", &["api", "backup", "client", "command", "copy", "ninep", "userdata"]),
     ("cli::dump", &["api", "backup", "cli", "client", "command", "fs::fuse", "fs::tree", "ninep"]),
     ("cli::jobs::follow", &["cli", "client", "command", "fs::tree", "ninep"]),
     ("cli::guest_access::cpu", &["cli", "client", "command", "ninep", "share"]),
@@ -65,6 +65,7 @@ const CONFINED_CRATES: &[(&str, &[&str])] = &[
         &[
             "backup",
             "cli",
+            "copy",
             "engine::adapters",
             "engine::agent::jobs",
             "engine::services::images::registry",

@@ -16,6 +16,9 @@ pub const LATEST: &str = "latest";
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 /// The most entries of one directory. It ends the listing of a damaged directory that has no end.
 pub const DIRECTORY_ENTRIES_MAX: usize = 1_000_000;
+/// A listing carries the contents of files up to this size, and this many bytes of them in all.
+pub const SMALL_FILE_BYTES_MAX: u64 = 128 << 10;
+pub const CONTENTS_BYTES_MAX: u64 = 2 << 20;
 
 /// The exit statuses of a reader's commands. Any other but 0 is a fault.
 pub mod status {
@@ -37,6 +40,20 @@ pub struct Version {
     /// Names it in requests. Unlike `name`, it never passes to other data.
     pub version: String,
     pub created_ms: u64,
+    /// From `resolve`: why this may not be the version that the user means.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// A line of `backups` with `partial=yes`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Listed {
+    Version(Version),
+    /// A plan has not answered.
+    Problem {
+        problem: String,
+    },
 }
 
 /// A file of a version.
@@ -64,6 +81,9 @@ pub struct Entry {
     /// From `stat`: why this may not be the file that the user means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// With `from=`: the file's `size` bytes follow this line.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_contents: bool,
 }
 
 impl Entry {
@@ -96,11 +116,25 @@ pub struct Disk {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     pub name: String,
+    #[serde(default)]
+    pub created_ms: u64,
     /// A newer backup has a higher one.
     pub rank: u64,
+    /// It is of a history that a recovery or a restore has abandoned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_abandoned: bool,
+    /// For `latest`: a newer backup that is abandoned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passed_over: Option<String>,
     pub layout: Layout,
     /// For each disk, the hash of the index of each segment that is not all zeros, by the segment's offset.
     pub indexes: Vec<BTreeMap<u64, String>>,
+}
+
+/// The name of a source's copy within a target directory. For `site/.` it is `.`, which copies the contents.
+pub fn copy_name(source: &[u8]) -> &[u8] {
+    let last = source.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+    last.filter(|name| *name != b"..").unwrap_or(b".")
 }
 
 /// Writes `%XX` for each byte of `%`, of a control character and of invalid UTF-8.

@@ -5,66 +5,47 @@
 use super::catalog::{Catalog, ChoiceError, SavedDisk};
 use super::manifest::{ChunkId, Disk, Manifest, time_of};
 use super::store::Store;
-use blixard_api::dump::{self, Backup, LATEST, Version};
+use blixard_api::dump::{self, Backup, Version};
 use blixard_command::failure::Failure;
-use blixard_text::attrs::{self, shown};
+use blixard_text::attrs;
 use blixard_text::chunk_request::SEGMENT_BYTES;
 use std::path::Path;
 
-/// The backups of the VM or volume that has this name now. If it has none, those of the last one that had the name.
-fn history<'c>(catalog: &'c Catalog, subject: &str) -> &'c [SavedDisk] {
-    let present = catalog.cluster.named(subject).map(|identity| catalog.history(identity)).unwrap_or_default();
-    if !present.is_empty() {
-        return present;
-    }
-    let newest = catalog.disks().filter(|saved| saved.subject == subject).max_by_key(|saved| saved.rank);
-    newest.map(|saved| catalog.history(&saved.identity)).unwrap_or_default()
-}
-
 /// Oldest first.
 pub fn versions(catalog: &Catalog, subject: &str) -> Vec<Version> {
-    let version = |saved: &SavedDisk| Version {
-        name: time_of(&saved.backup).to_owned(),
-        version: saved.name(),
-        created_ms: saved.created_ms,
+    catalog.named(subject).into_iter().map(version).collect()
+}
+
+pub fn version(saved: &SavedDisk) -> Version {
+    let name = time_of(&saved.backup).to_owned();
+    Version { name, version: saved.name(), created_ms: saved.created_ms, warnings: Vec::new() }
+}
+
+/// The backup that has this name, if any. For an ambiguous time there are two, which only the one who asks can weigh
+/// against other directories.
+pub fn find(store: &Store, catalog: &Catalog, name: &str) -> Result<Vec<Backup>, Failure> {
+    let found = match catalog.select(Some(name)) {
+        Err(ChoiceError::NotFound(_)) => Vec::new(),
+        Err(ChoiceError::Ambiguous { oldest, newest, .. }) => {
+            vec![catalog.select(Some(&oldest))?, catalog.select(Some(&newest))?]
+        }
+        selected => vec![selected?],
     };
-    history(catalog, subject).iter().map(version).collect()
+    found.into_iter().map(|saved| describe(store, catalog, name, saved)).collect()
 }
 
-/// `name` is `SUBJECT@TIME`. The time is `latest`, or any start of a backup's time that no other one has.
-fn select<'c>(catalog: &'c Catalog, name: &str) -> Result<Option<&'c SavedDisk>, Failure> {
-    let (subject, time) = name.split_once('@').unwrap_or((name, LATEST));
-    if time == LATEST {
-        return match catalog.select(Some(subject)) {
-            Err(ChoiceError::NotFound(_)) => Ok(None),
-            selected => Ok(Some(selected?)),
-        };
-    }
-    // A backup's whole name selects it, whichever VM has that name now.
-    if let Some(exact) = catalog.disks().find(|saved| saved.name() == name) {
-        return Ok(Some(exact));
-    }
-    let start = time.trim_end_matches('Z');
-    let mut matching = Vec::from_iter(history(catalog, subject));
-    matching.retain(|saved| time_of(&saved.backup).starts_with(start));
-    match matching.as_slice() {
-        [] => catalog.unreadable.get(name).map_or(Ok(None), |problem| Err(Failure::Vm(problem.clone()))),
-        [only] => Ok(Some(only)),
-        [.., newest] => Err(Failure::Vm(format!(
-            "{} backups match '{}'; give more of the time, as in {}",
-            matching.len(),
-            shown(name),
-            newest.name()
-        ))),
-    }
-}
-
-/// None if the catalog has no such backup.
-pub fn describe(store: &Store, catalog: &Catalog, name: &str) -> Result<Option<Backup>, Failure> {
-    let Some(saved) = select(catalog, name)? else { return Ok(None) };
+/// `name` has selected `saved`.
+fn describe(store: &Store, catalog: &Catalog, name: &str, saved: &SavedDisk) -> Result<Backup, Failure> {
     let manifest = store.manifest(&saved.backup)?;
-    let mut backup =
-        Backup { name: saved.name(), rank: saved.rank, layout: dump::Layout::default(), indexes: Vec::new() };
+    let mut backup = Backup {
+        name: saved.name(),
+        created_ms: saved.created_ms,
+        rank: saved.rank,
+        is_abandoned: saved.is_abandoned,
+        passed_over: catalog.passed_over(name, saved),
+        layout: dump::Layout::default(),
+        indexes: Vec::new(),
+    };
     if saved.volume.is_none() {
         backup.layout.mounts = mounts(&manifest);
         if let Some(disk) = &manifest.disk {
@@ -81,7 +62,7 @@ pub fn describe(store: &Store, catalog: &Catalog, name: &str) -> Result<Option<B
             add_disk(&mut backup, None, &volume.disk);
         }
     }
-    Ok(Some(backup))
+    Ok(backup)
 }
 
 fn add_disk(backup: &mut Backup, serial: Option<&str>, disk: &Disk) {

@@ -1,5 +1,6 @@
 //! The manifest of one backup, and the indexes that list the chunks of its disk.
 
+use blixard_text::backup_order::Lineage;
 use blixard_text::chunk_request::{CHUNK_BYTES, SEGMENT_BYTES};
 use blixard_text::hex;
 use blixard_text::time::rfc3339;
@@ -104,6 +105,9 @@ pub struct Manifest {
     /// The full name of the set that a spec file has put the VM into.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set: Option<String>,
+    /// The VM's own record, for the time when it or its cluster is gone.
+    #[serde(default, skip_serializing_if = "Lineage::is_empty")]
+    pub lineage: Lineage,
 }
 
 /// A container's last boot, as `save` gives it and `restore` takes it.

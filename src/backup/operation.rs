@@ -17,6 +17,7 @@ pub(super) const RULES_VOLUME_LIFECYCLE: u8 = 25;
 pub(super) const RULES_CALLS: u8 = 26;
 /// From these rules on, a restore takes the last boot of a container, and the set of a VM.
 pub(super) const RULES_SWEEPS: u8 = 27;
+pub(super) const RULES_RISKS: u8 = 28;
 
 pub(super) struct Operation {
     file: ClientFile,

@@ -97,6 +97,7 @@ pub async fn save(client: &Cluster, store: &Store, vm: view::Vm, plan: Option<By
         instance_id: vm.instance_id,
         owner: Some(vm.owner),
         set: vm.set,
+        lineage: vm.lineage,
         plan: plan.map(|plan| plan.key.to_owned()),
         is_extra: plan.is_some_and(|plan| plan.name.is_none()),
         ..Manifest::default()

@@ -1,6 +1,6 @@
 //! What a restore writes: a manifest that is put together from the backups that have the wanted data of each disk.
 
-use super::catalog::{Catalog, SavedDisk};
+use super::catalog::{Catalog, SavedDisk, names_a_time};
 use super::inventory::Identity;
 use super::manifest::{Manifest, Volume, now_ms, parse_ms};
 use super::store::Store;
@@ -19,7 +19,7 @@ pub(super) enum Wanted {
 
 pub(super) struct Source<'a> {
     store: &'a Store,
-    catalog: &'a Catalog,
+    pub(super) catalog: &'a Catalog,
     wanted: Wanted,
     /// The VM, or the volume that is restored alone.
     pub(super) chosen: &'a SavedDisk,
@@ -103,6 +103,16 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
+    /// The deleted VM whose history a restore under its name continues. That may be a later one than the saved VM.
+    pub(super) fn predecessor(&self) -> Option<&'a str> {
+        let named = self.catalog.named(&self.chosen.subject);
+        let last = named.last().filter(|_| named.contains(&self.chosen)).copied().unwrap_or(self.chosen);
+        match &last.identity {
+            Identity::Vm(identity) if !self.catalog.cluster.vms.contains_key(&last.identity) => Some(identity),
+            _ => None,
+        }
+    }
+
     /// Names each backup that was used, and its age.
     pub fn report(&self, keeps_first_disk: bool) {
         if !keeps_first_disk {
@@ -138,7 +148,7 @@ fn read_volume(store: &Store, saved: &SavedDisk) -> Result<Volume, Failure> {
 pub fn backups_for(store: &Store, catalog: &Catalog, which: &str) -> Result<Vec<String>, Failure> {
     let chosen = catalog.select(Some(which))?;
     let mut backups = vec![chosen.backup.clone()];
-    if chosen.name() != which {
+    if !names_a_time(which) {
         for volume in Source::new(store, catalog, chosen, Wanted::Newest, None)?.volumes {
             if !backups.contains(&volume.backup) {
                 backups.push(volume.backup.clone());

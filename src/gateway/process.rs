@@ -115,7 +115,7 @@ impl Gateway {
 
     async fn obey(&mut self, mut call: Call, sockets: Vec<OwnedFd>) -> io::Result<()> {
         match call.request().await? {
-            Order::Serve { guest, policy } => call.reply(self.guests.serve(guest, policy, sockets)).await,
+            Order::Serve { guest, policy } => call.reply(self.guests.serve(guest, *policy, sockets)).await,
             Order::Collect { guest } => call.reply(io::Result::Ok(self.guests.collect(&guest))).await,
             Order::Dismiss { guest } => {
                 self.guests.dismiss(&guest);

@@ -20,7 +20,7 @@ pub const VERSION: u32 = 1;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Order {
     /// Changes a guest's policy. A new guest comes with its TCP listener and its UDP socket.
-    Serve { guest: String, policy: Policy },
+    Serve { guest: String, policy: Box<Policy> },
     /// The answer has the guest's `Denials` since the last such order.
     Collect { guest: String },
     /// Ends all its connections.

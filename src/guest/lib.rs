@@ -72,11 +72,19 @@ pub enum Feature {
     Files,
     /// Those files can have an owner, and be writable.
     FileOptions,
+    /// It packs and unpacks exact archives.
+    Archives,
 }
 
 impl Feature {
-    pub const ALL: &[Feature] =
-        &[Feature::Connections, Feature::Mounts, Feature::ShareLocks, Feature::Files, Feature::FileOptions];
+    pub const ALL: &[Feature] = &[
+        Feature::Connections,
+        Feature::Mounts,
+        Feature::ShareLocks,
+        Feature::Files,
+        Feature::FileOptions,
+        Feature::Archives,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -85,6 +93,7 @@ impl Feature {
             Feature::ShareLocks => "share-locks",
             Feature::Files => "files",
             Feature::FileOptions => "file-options",
+            Feature::Archives => "archives",
         }
     }
 }

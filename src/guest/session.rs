@@ -15,6 +15,10 @@ pub const DIAL_SERVICE: &str = "dial";
 pub const EXPORTFS_SERVICE: &str = "exportfs";
 /// `share [NAMESPACE]`: mounts the directory that is served on the standard streams.
 pub const SHARE_SERVICE: &str = "share";
+/// `pack PATH [shallow]`: prints a file or a directory as an exact archive. With `shallow`, a directory is an error.
+pub const PACK_SERVICE: &str = "pack";
+/// `unpack PATH NAME KEEP`: installs such an archive from its input, as NAME if PATH is a directory.
+pub const UNPACK_SERVICE: &str = "unpack";
 /// `reader COMMAND ARGUMENT...`: mounts and reads the disks of a reader's VM.
 pub const READER_SERVICE: &str = "reader";
 /// The kernel argument of a reader's VM.
@@ -83,6 +87,10 @@ pub struct SessionSpec {
 impl SessionSpec {
     pub fn is_connection(&self) -> bool {
         self.is_service && self.argv.first().is_some_and(|name| name == DIAL_SERVICE || name == TREE_SERVICE)
+    }
+
+    pub fn is_for_reader(&self) -> bool {
+        self.is_service && self.argv.first().is_some_and(|name| name == READER_SERVICE)
     }
 
     /// The line that the agent's `exec/session` accepts.

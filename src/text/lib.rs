@@ -4,6 +4,7 @@
 
 mod attribute_doc;
 pub mod attrs;
+pub mod backup_order;
 pub mod chunk_request;
 pub mod columns;
 pub mod comma_list;

@@ -1,4 +1,4 @@
-// The dialog that lists and downloads the files of a snapshot or a backup (docs/backups/dump.md).
+// The dialog that lists, shows, downloads and puts back the files of a snapshot or a backup (docs/backups/dump.md).
 
 import { messageOf, postForBlob, write } from "../tree/client.js";
 import { quoteValue, shellLine } from "../tree/commands.js";
@@ -14,6 +14,7 @@ const TYPE_BITS = 0o170000;
 const DIRECTORY = 0o040000;
 const REGULAR = 0o100000;
 const ROWS_MAX = 1000;
+const TEXT_BYTES_MAX = 256 * 1024;
 /** The browser reads a download's data after the click has returned. */
 const DOWNLOAD_URL_LIFE_MS = 60_000;
 
@@ -29,8 +30,17 @@ const DOWNLOAD_URL_LIFE_MS = 60_000;
  * @property {string} [warning]
  */
 
-/** @param {string} version such as `web/monday` or `web@TIME/PLAN` */
-export const browseButton = (version) => button("folder", "Browse files", () => openDialog(BrowseDialog, { version }));
+/**
+ * @typedef {object} Browsed
+ * @property {string} version such as `web/monday` or `web@TIME/PLAN`
+ * @property {string} title
+ * @property {string} [vm] the VM that its files can be put back into
+ */
+
+/** @typedef {{path: string, entries?: Entry[], text?: string}} Place a folder, or a text file */
+
+/** @param {Browsed} browsed */
+export const browseButton = (browsed) => button("folder", "Browse files", () => openDialog(BrowseDialog, browsed));
 
 /** @param {string} escaped */
 function unescaped(escaped) {
@@ -52,42 +62,90 @@ function saveAs(data, name) {
   setTimeout(() => URL.revokeObjectURL(url), DOWNLOAD_URL_LIFE_MS);
 }
 
-/** @param {{version: string}} props */
-function BrowseDialog({ version }) {
+/** Undefined unless the data is text. @param {Blob} data */
+async function textOf(data) {
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true }).decode(await data.arrayBuffer());
+    return text.includes("\0") ? undefined : text;
+  } catch {
+    return undefined;
+  }
+}
+
+/** A link within the dialog, which leaves the page's address alone. @param {string} label @param {() => void} open */
+function inPlaceLink(label, open) {
+  /** @param {Event} event */
+  const onClick = (event) => {
+    event.preventDefault();
+    open();
+  };
+  return el("a", { href: location.hash, onClick }, label);
+}
+
+/** @param {string} path @param {(path: string) => void} open */
+function breadcrumbs(path, open) {
+  const names = path.split("/").filter(Boolean);
+  const crumbs = names.map((name, index) => {
+    const label = printable(unescaped(name));
+    if (index === names.length - 1) return el("strong", label);
+    return [inPlaceLink(label, () => open(`/${names.slice(0, index + 1).join("/")}`)), "/"];
+  });
+  return el("nav.row", { "aria-label": "Path" }, inPlaceLink("Top", () => open("/")), "/", crumbs);
+}
+
+/** @param {Browsed} props */
+function BrowseDialog({ version, title, vm }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   const [requests] = useState(() => new AbortController());
-  const [folder, setFolder] = useState({ path: "/", entries: /** @type {Entry[] | undefined} */ (undefined) });
+  const [place, setPlace] = useState(/** @type {Place} */ ({ path: "/" }));
   const [filter, setFilter] = useState("");
-  const [status, setStatus] = useState({ activity: "", error: "" });
+  const [status, setStatus] = useState({ activity: "", error: "", result: "" });
+  // The path that the user is being asked about.
+  const [toPutBack, setToPutBack] = useState("");
 
   /** @param {string} kind @param {string} path */
   const line = (kind, path) => `${kind}=${quoteValue(version)} path=${quoteValue(path)}`;
   /** @param {string} kind @param {string} path */
   const ask = async (kind, path) => parseEntries(await write("dump", line(kind, path), requests.signal));
-  /** @param {string} activity @param {() => Promise<void>} work */
+  /** @param {string} activity @param {() => Promise<string | void>} work returns what to say of its success */
   const run = async (activity, work) => {
-    setStatus({ activity, error: "" });
-    const error = await work().then(() => "", messageOf);
-    setStatus({ activity: "", error });
+    setStatus({ activity, error: "", result: "" });
+    setToPutBack("");
+    try {
+      setStatus({ activity: "", error: "", result: (await work()) ?? "" });
+    } catch (error) {
+      setStatus({ activity: "", error: messageOf(error), result: "" });
+    }
   };
   /** @param {string} path */
   const list = async (path) => {
-    setFolder({ path, entries: await ask("list", path) });
+    setPlace({ path, entries: await ask("list", path) });
     setFilter("");
   };
-  /** @param {string} path @param {Entry} found what the path leads to */
-  const download = async (path, found) => {
+  /** @param {string} path */
+  const open = (path) => run("Reading…", async () => {
+    const [found] = await ask("stat", path);
+    if ((found.mode & TYPE_BITS) === DIRECTORY) return list(found.name);
+    const isSmall = found.size <= TEXT_BYTES_MAX;
+    const text = isSmall ? await textOf(await postForBlob("dump", line("read", path), requests.signal)) : undefined;
+    if (text === undefined) throw new Error(`Only text of up to ${bytes(TEXT_BYTES_MAX)} is shown; download this file.`);
+    setPlace({ path, text });
+    if (found.warning) throw new Error(found.warning);
+  });
+  /** @param {string} path */
+  const download = (path) => run("Reading…", async () => {
+    const [found] = await ask("stat", path);
     const name = unescaped(path.split("/").at(-1) ?? "") || "root";
     const isFolder = (found.mode & TYPE_BITS) === DIRECTORY;
     const request = isFolder ? `${line("tar", path)} partial=yes` : line("read", path);
     saveAs(await postForBlob("dump", request, requests.signal), isFolder ? `${name}.tar` : name);
     if (found.problems_below) throw new Error(`The archive is incomplete: ${found.problems_below.join("; ")}`);
     if (found.warning) throw new Error(`Check the download: ${found.warning}`);
-  };
-  /** @param {string} path @param {boolean} entersFolder */
-  const choose = (path, entersFolder) => run("Reading…", async () => {
-    const [found] = await ask("stat", path);
-    await (entersFolder && (found.mode & TYPE_BITS) === DIRECTORY ? list(found.name) : download(path, found));
+  });
+  /** @param {string} path */
+  const putBack = (path) => run("Putting back…", async () => {
+    const warnings = await write("dump", `${line("copy", path)} to=${quoteValue(vm ?? "")}`, requests.signal);
+    return `${unescaped(path)} is back in ${vm}. ${warnings.trim().replaceAll("\n", "; ")}`;
   });
 
   useLayoutEffect(() => {
@@ -100,44 +158,55 @@ function BrowseDialog({ version }) {
     };
   }, []);
 
+  /** @param {string} path @param {string} suffix of the labels */
+  const actions = (path, suffix) => [
+    button("download", `Download${suffix}`, () => download(path)),
+    // The root would take in every file of the system.
+    vm && path !== "/" && button("restore", `Put back${suffix}`, () => setToPutBack(path)),
+  ];
   /** @param {Entry} entry */
   const row = ({ name, mode, size, mtime, target, problem }) => {
-    const path = `${folder.path.replace(/\/$/, "")}/${name}`;
+    const path = `${place.path.replace(/\/$/, "")}/${name}`;
     const type = mode & TYPE_BITS;
     const modified = new Date(mtime * 1000);
     const detail = joined(type === REGULAR && bytes(size), target && `link to ${unescaped(target)}`,
       Number.isFinite(modified.getTime()) && dateTime(modified.toISOString()));
-    return item(type === DIRECTORY ? "folder" : "file", printable(unescaped(name)), printable(problem ?? detail),
-      !problem && [
-        (type === DIRECTORY || target) && button("", "Open", () => choose(path, true)),
-        (type === DIRECTORY || type === REGULAR) && button("download", "Download", () => choose(path, false)),
-      ]);
+    const label = printable(unescaped(name));
+    const hasContents = !problem && (type === DIRECTORY || type === REGULAR);
+    return item(type === DIRECTORY ? "folder" : "file",
+      hasContents || target ? inPlaceLink(label, () => open(path)) : label,
+      printable(problem ?? detail), hasContents && actions(path, ""));
   };
-  const shown = folder.entries?.filter(({ name }) => unescaped(name).includes(filter));
-  const parent = folder.path.replace(/\/[^/]*$/, "") || "/";
+  const shown = place.entries?.filter(({ name }) => unescaped(name).includes(filter));
   /** @param {{currentTarget: HTMLInputElement}} event */
   const onInput = ({ currentTarget }) => setFilter(currentTarget.value);
+  const subject = unescaped(toPutBack || place.path);
+  const target = toPutBack ? `${vm}:${subject.replace(/[^/]*$/, "")}` : ".";
 
   return el("dialog", { ref: dialog, "aria-label": "Browse files", onClose: closeDialog },
     el("form", { onSubmit: (/** @type {Event} */ event) => event.preventDefault() },
-      el("h2", printable(unescaped(folder.path))),
+      el("h2", title),
       el(".stack", { inert: Boolean(status.activity) },
+        breadcrumbs(place.path, open),
         el(".row",
           // Enter in the filter presses a form's first button.
           el("button", { hidden: true }),
-          el("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, onInput }),
-          folder.path !== "/" && button("", "Up", () => choose(parent, true)),
-          shown && button("download", "Download this folder", () => choose(folder.path, false)),
+          shown && el("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, onInput }),
+          shown && actions(place.path, " this folder"),
+          place.text !== undefined && actions(place.path, " this file"),
         ),
+        place.text !== undefined && el("pre.output", place.text),
         shown && itemList(shown.slice(0, ROWS_MAX).map(row), filter ? "No name matches." : "This folder is empty."),
         shown && shown.length > ROWS_MAX &&
           notice(`The filter finds the other ${count(shown.length - ROWS_MAX)}.`, "warn"),
       ),
       el("footer",
-        h(ShellLine, { line: shellLine(["cp", "-r", `${version}:${unescaped(folder.path)}`, "."]) }),
+        h(ShellLine, { line: shellLine(["cp", "-r", `${version}:${subject}`, target]) }),
         status.error && notice(printable(status.error)),
+        toPutBack && notice(`This replaces the files of the same names at ${printable(subject)} in ${vm}.`, "warn"),
         el(".row",
-          el("span.muted", { role: "status" }, status.activity),
+          el("span.muted", { role: "status" }, status.activity || printable(status.result)),
+          toPutBack && button("", "Replace them", () => putBack(toPutBack)),
           el("button.button", { type: "button", onClick: () => dialog.current?.close() }, "Close"),
         ),
       ),

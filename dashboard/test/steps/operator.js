@@ -89,11 +89,20 @@ export async function browseFiles(page) {
   blixard("snapshot", "create", "shop", "files");
   await openTab(page, "Snapshots");
   await press(row(page, "files"), "Browse files");
-  await press(row(page, /^disk/), "Open");
-  await press(row(page, "site"), "Open");
+  await see(page, "dialog h2", "Snapshot files of shop");
+  await follow(row(page, /^disk/), "disk");
+  await follow(row(page, "site"), "site");
   const started = page.waitForEvent("download");
   await press(row(page, "<b>.html"), "Download");
   assert.equal(await readFile(await (await started).path(), "utf8"), "<script>\n");
+  await follow(page.getByRole("dialog"), "<b>.html");
+  await see(page, "dialog pre", "<script>");
+  await follow(page.getByRole("navigation", { name: "Path" }), "disk");
+  blixard("exec", "shop", "--", "mkdir", "/disk");
+  await press(row(page, "site"), "Put back");
+  await press(page, "Replace them");
+  await see(page, "dialog [role=status]", "/disk/site is back in shop");
+  assert.equal(blixard("exec", "shop", "--", "cat", "/disk/site/<b>.html"), "<script>");
   await press(page, "Close");
   blixard("snapshot", "delete", "shop", "files");
 }

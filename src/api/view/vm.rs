@@ -5,6 +5,7 @@ use super::health::Health;
 use super::recovery::RecoveryState;
 use super::snapshot::Snapshot;
 use super::spec::VmSpec;
+use blixard_text::backup_order::Lineage;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -120,6 +121,9 @@ pub struct Vm {
     /// A time or `never`, if a backup has been tried.
     #[serde(skip_serializing_if = "is_default")]
     pub last_backup: Option<String>,
+    /// Which backups are its own past, after a recovery or a restore.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lineage: Lineage,
     /// The MAC address of its first NIC.
     pub mac: String,
     /// What it runs with, while it is active.
@@ -268,6 +272,9 @@ pub struct Vm {
     /// The snapshot that undoes that update, when it is reverted with its image.
     #[serde(skip_serializing_if = "is_default")]
     pub update_fallback: Option<String>,
+    /// Those of `update_snapshots`' VMs from before an earlier update that has failed too, likewise as `VM/NAME`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub update_first_snapshots: Vec<String>,
     /// The snapshots of the VMs in its `after=` from before its last update of a version that worked, as `VM/NAME`.
     #[serde(skip_serializing_if = "is_default")]
     pub update_snapshots: Vec<String>,

@@ -1,14 +1,18 @@
 //! The history of each disk in a backup directory. A volume's runs through its own backups and those of its VMs.
 
+mod choice;
+mod lineage;
 mod older_backups;
 #[cfg(test)]
 mod tests;
 
+pub use choice::{ChoiceError, names_a_time};
+
 use super::inventory::{Identity, Inventory};
-use super::manifest::{Manifest, now_ms, parse_ms, subject_of, time_of, volume_subject};
+use super::manifest::{Manifest, now_ms, subject_of, time_of, volume_subject};
 use super::store::Store;
 use blixard_command::failure::Failure;
-use blixard_text::attrs::shown;
+use blixard_text::backup_order;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Clocks that differ by less are taken to be right.
@@ -29,6 +33,8 @@ pub struct SavedDisk {
     pub rank: u64,
     pub plan: Option<String>,
     pub is_extra: bool,
+    /// It is of a history that a recovery or a restore has left.
+    pub is_abandoned: bool,
     has_order: bool,
     /// The identity of the backup's VM.
     vm: Option<String>,
@@ -49,6 +55,7 @@ impl SavedDisk {
             rank: manifest.rank(),
             plan: manifest.plan.clone(),
             is_extra: manifest.is_extra,
+            is_abandoned: false,
             has_order: manifest.order.is_some(),
             vm: manifest.identity.clone(),
             owner: manifest.owner.clone(),
@@ -74,33 +81,13 @@ impl SavedDisk {
         format!("{}@{}", self.subject, time_of(&self.backup))
     }
 
+    fn preference(&self) -> (bool, u64) {
+        backup_order::preference(self.is_abandoned, self.rank)
+    }
+
     /// True if its rank comes from a clock that was ahead, or this host's is behind.
     pub(super) fn has_doubtful_rank(&self) -> bool {
         !self.has_order && self.created_ms > now_ms() + CLOCK_TOLERANCE_MS
-    }
-}
-
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChoiceError {
-    #[error("the backup '{}' was not found; 'blixard backup list' shows them, and volume_NAME is a volume", shown(.0))]
-    NotFound(String),
-    #[error("the directory has no backup that records it; try --backup NAME --replace")]
-    NeverSaved,
-    #[error("the directory has backups of several VMs: choose one with --backup; 'blixard backup list' shows them")]
-    SeveralSubjects,
-    #[error("{0}")]
-    Unreadable(String),
-    #[error("{problem}, and it may be the newest; to take an older one, give --backup {older}")]
-    NewestUnreadable { problem: String, older: String },
-    #[error("{future} is dated in the future, so {other} may be newer; choose one with --backup")]
-    FutureDate { future: String, other: String },
-    #[error("{newer} is newer than {known}, but may be of another disk with that name; choose one with --backup")]
-    Unidentified { newer: String, known: String },
-}
-
-impl From<ChoiceError> for Failure {
-    fn from(error: ChoiceError) -> Failure {
-        Failure::Vm(error.to_string())
     }
 }
 
@@ -110,15 +97,21 @@ pub struct Catalog {
     /// What is wrong with each manifest that cannot be read.
     pub unreadable: BTreeMap<String, String>,
     pub cluster: Inventory,
+    /// For the identity of each VM that continues a deleted one, that VM's.
+    predecessors: BTreeMap<String, String>,
 }
 
 impl Catalog {
     pub fn read(store: &Store, cluster: Inventory) -> Result<Catalog, Failure> {
         let mut disks = Vec::new();
         let mut unreadable = BTreeMap::new();
+        let mut lineages = Vec::new();
         for backup in store.backups()? {
             match store.manifest(&backup) {
-                Ok(manifest) => disks.extend(SavedDisk::all_in(&backup, &manifest)),
+                Ok(manifest) => {
+                    disks.extend(SavedDisk::all_in(&backup, &manifest));
+                    lineages.push((manifest.rank(), manifest.identity.map(|vm| (vm, manifest.lineage))));
+                }
                 // Pruning does not wait for a store without a lock.
                 Err(_) if store.is_gone(&backup) => {}
                 Err(failure) => drop(unreadable.insert(backup, failure.to_string())),
@@ -130,7 +123,10 @@ impl Catalog {
         for disk in disks {
             histories.entry(disk.identity.clone()).or_default().push(disk);
         }
-        Ok(Catalog { histories, unreadable, cluster })
+        let mut catalog = Catalog { histories, unreadable, cluster, predecessors: BTreeMap::new() };
+        lineages.sort_by_key(|(rank, _)| *rank);
+        catalog.trace(lineages.into_iter().filter_map(|(_, lineage)| lineage).collect());
+        Ok(catalog)
     }
 
     /// Hides all but the plans' backups of one user's disks.
@@ -173,76 +169,4 @@ impl Catalog {
         }
         self.cluster.owner(disk).or_else(|| self.history(disk).last()?.owner.as_ref()).map(String::as_str)
     }
-
-    /// `which` is a backup, or the name of a disk for its newest one. It can be left out if all have the same name.
-    pub fn select(&self, which: Option<&str>) -> Result<&SavedDisk, ChoiceError> {
-        let which = which.map_or_else(|| self.only_subject(), Ok)?;
-        if let Some(exact) = self.disks().find(|disk| disk.name() == which) {
-            return Ok(exact);
-        }
-        if let Some(disk) = self.cluster.named(which)
-            && !self.history(disk).is_empty()
-        {
-            return self.newest(disk);
-        }
-        if let Some(last_bearer) = newest_of(self.disks().filter(|disk| disk.subject == which))? {
-            return self.newest(&last_bearer.identity);
-        }
-        match self.unreadable.iter().rfind(|(backup, _)| *backup == which || subject_of(backup) == which) {
-            Some((_, problem)) => Err(ChoiceError::Unreadable(problem.clone())),
-            None => Err(ChoiceError::NotFound(which.to_owned())),
-        }
-    }
-
-    fn only_subject(&self) -> Result<&str, ChoiceError> {
-        let backups = self.disks().map(|disk| &disk.backup).chain(self.unreadable.keys());
-        let subjects = BTreeSet::from_iter(backups.map(|backup| subject_of(backup)));
-        subjects.first().copied().filter(|_| subjects.len() == 1).ok_or(ChoiceError::SeveralSubjects)
-    }
-
-    /// The newest backup of this very disk. Fails if another one may be newer.
-    pub fn newest(&self, disk: &Identity) -> Result<&SavedDisk, ChoiceError> {
-        let has_data = self.has_data_of(disk);
-        let newest = newest_of(self.history(disk).iter().filter(|saved| saved.has_data == has_data))?;
-        let newest = newest.ok_or(ChoiceError::NeverSaved)?;
-        let subjects = self.subjects_that_hold(disk);
-        for (backup, problem) in &self.unreadable {
-            if subjects.contains(subject_of(backup)) && parse_ms(time_of(backup)) > Some(newest.created_ms) {
-                return Err(ChoiceError::NewestUnreadable { problem: problem.clone(), older: newest.name() });
-            }
-        }
-        for other in self.disks().filter(|other| other.identity != *disk && other.subject == newest.subject) {
-            if matches!(other.identity, Identity::Unknown { .. }) && other.rank > newest.rank {
-                return Err(ChoiceError::Unidentified { newer: other.name(), known: newest.name() });
-            }
-        }
-        Ok(newest)
-    }
-
-    /// The names under which the disk has been saved, or would be now.
-    fn subjects_that_hold(&self, disk: &Identity) -> BTreeSet<String> {
-        let mut subjects = BTreeSet::new();
-        for saved in self.history(disk) {
-            subjects.extend([saved.subject.clone(), subject_of(&saved.backup).to_owned()]);
-        }
-        let attached_to = self.cluster.volumes.get(disk).and_then(|volume| volume.vm);
-        for (identity, vm) in &self.cluster.vms {
-            if identity == disk || attached_to == Some(vm.id) {
-                subjects.insert(vm.label());
-            }
-        }
-        subjects
-    }
-}
-
-fn newest_of<'a>(disks: impl Iterator<Item = &'a SavedDisk>) -> Result<Option<&'a SavedDisk>, ChoiceError> {
-    let mut disks = Vec::from_iter(disks);
-    disks.sort_by_key(|disk| disk.rank);
-    let Some(newest) = disks.pop() else { return Ok(None) };
-    if newest.has_doubtful_rank()
-        && let Some(other) = disks.iter().rfind(|other| !other.has_doubtful_rank())
-    {
-        return Err(ChoiceError::FutureDate { future: newest.name(), other: other.name() });
-    }
-    Ok(Some(newest))
 }

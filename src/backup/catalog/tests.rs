@@ -5,6 +5,7 @@ use crate::manifest::{Disk, SavedVolume, Volume, backup_name};
 use crate::prune;
 use crate::retention::Retention;
 use crate::store::{IfLocked, MANIFESTS};
+use blixard_text::backup_order::{AbandonedPeriod, Lineage, Predecessor};
 use blixard_text::time::rfc3339;
 
 const DAY_MS: u64 = 86_400_000;
@@ -29,6 +30,13 @@ impl Directory {
     fn add(&self, manifest: Manifest) -> String {
         let name = name_of(&manifest);
         self.store().add_manifest(&name, manifest, 0).unwrap();
+        name
+    }
+
+    /// Its order is a hundred times the day.
+    fn add_on(&self, manifest: Manifest, day: u64) -> String {
+        let name = name_of(&manifest);
+        self.store().add_manifest(&name, manifest, day * 100).unwrap();
         name
     }
 
@@ -140,6 +148,78 @@ fn a_damaged_manifest_is_never_passed_over() {
         assert!(matches!(directory.select(which), Err(ChoiceError::NewestUnreadable { .. })));
     }
     assert_eq!(directory.select(&older), Ok(older));
+}
+
+#[test]
+fn any_unique_start_of_a_time_selects_a_backup_in_both_spellings() {
+    let directory = Directory::new();
+    let at = |created: &str| directory.add(Manifest { created: created.to_owned(), ..with_volume(1) });
+    let [night, noon, next] =
+        ["2026-01-04T02:00:00.000Z", "2026-01-04T12:30:45.678Z", "2026-01-05T02:00:00.000Z"].map(at);
+    for (time, backup) in
+        [("20260104T02", &night), ("2026-01-04T12:30:45Z", &noon), ("2026-01-05", &next), ("latest", &next)]
+    {
+        for subject in ["web", "volume_data"] {
+            assert_eq!(directory.select(&format!("{subject}@{time}")).as_ref(), Ok(backup), "{time}");
+        }
+    }
+    assert!(matches!(directory.select("web@2026-01-04"), Err(ChoiceError::Ambiguous { count: 2, .. })));
+    assert!(matches!(directory.select("web@2025"), Err(ChoiceError::NotFound(_))));
+}
+
+/// The VM `identity`, which was restored on day 4 from the backup of "7-7" that has this order.
+fn restored(identity: &str, restored: u64, day: u64) -> Manifest {
+    let period = AbandonedPeriod { restored, recovered_ms: 400 };
+    let lineage = Lineage { abandoned: Vec::new(), predecessor: Some(Predecessor { identity: "7-7".into(), period }) };
+    let mut manifest = Manifest { identity: Some(identity.to_owned()), lineage, ..with_volume(day) };
+    manifest.volumes[0].identity = Some("2-2".to_owned());
+    manifest
+}
+
+#[test]
+fn a_restored_vm_continues_the_history_and_pruning_keeps_that_apart() {
+    let directory = Directory::new();
+    let [oldest, used, left] = [1, 2, 3].map(|day| directory.add_on(with_volume(day), day));
+    let own = directory.add_on(restored("8-8", 200, 5), 5);
+    let catalog = directory.catalog();
+    for subject in ["web", "volume_data"] {
+        let found = Vec::from_iter(catalog.named(subject).into_iter().map(|saved| (&saved.backup, saved.is_abandoned)));
+        assert_eq!(found, [(&oldest, false), (&used, false), (&left, true), (&own, false)]);
+    }
+    assert_eq!(directory.expired(), [oldest, used]);
+
+    // The original lives on in another cluster.
+    let later = directory.add_on(with_volume(6), 6);
+    assert!(directory.catalog().disks().all(|saved| !saved.is_abandoned));
+    assert_eq!(directory.select("web"), Ok(later));
+}
+
+#[test]
+fn the_vm_of_another_user_continues_nothing() {
+    let directory = Directory::new();
+    directory.add_on(with_volume(3), 3);
+    directory.add_on(Manifest { owner: Some("mallory".to_owned()), ..restored("8-8", 0, 5) }, 5);
+    assert!(directory.catalog().disks().all(|saved| !saved.is_abandoned));
+    assert_eq!(directory.catalog().named("web").len(), 1);
+}
+
+#[test]
+fn an_abandoned_backup_is_passed_over_unless_it_is_named() {
+    let directory = Directory::new();
+    let [good, rejected] = [1, 3].map(|day| directory.add_on(with_volume(day), day));
+    let lineage = Lineage { abandoned: vec![AbandonedPeriod { restored: 200, recovered_ms: 400 }], predecessor: None };
+    let view = serde_json::json!({"name": "web", "identity": "7-7", "lineage": lineage});
+    let mut cluster = Inventory::default();
+    cluster.vms.insert(Identity::Vm("7-7".to_owned()), serde_json::from_value(view).unwrap());
+    let catalog = Catalog::read(&directory.store(), cluster).unwrap();
+    for (which, backup, warning) in [
+        ("web", &good, "passed over"),
+        ("volume_data@latest", &good, "passed over"),
+        (&rejected, &rejected, "left behind"),
+    ] {
+        let chosen = catalog.select(Some(which)).unwrap();
+        assert!(chosen.backup == *backup && catalog.warnings(which, chosen).concat().contains(warning), "{which}");
+    }
 }
 
 #[test]

@@ -95,7 +95,7 @@ async fn run(client: &Cluster, job: &BackupJob) -> Result<(), Failure> {
         }
         Action::Describe(name) => {
             let store = Store::unlocked(dir);
-            print_lines(dump::describe(&store, &visible_backups(client, job, &store).await?, name)?)
+            print_lines(dump::find(&store, &visible_backups(client, job, &store).await?, name)?)
         }
         Action::Save { vm, last_run_ms } => saves::between_runs(client, job, &vm.to_string(), *last_run_ms).await,
         Action::CheckRestorable { backup, vm } => {
@@ -120,8 +120,9 @@ fn print_lines(values: impl IntoIterator<Item = impl serde::Serialize>) -> Resul
 }
 
 fn check_origin(catalog: &Catalog, backup: &str, vm: &view::Vm) -> Result<(), Failure> {
-    let origin = &catalog.select(Some(backup))?.identity;
-    let is_of_vm = catalog.cluster.vms.get(origin).is_some_and(|saved| saved.id == vm.id);
+    let saved = catalog.select(Some(backup))?;
+    let origin = &saved.identity;
+    let is_of_vm = catalog.cluster.vms.iter().any(|(own, other)| other.id == vm.id && catalog.continues(own, saved));
     let volume = catalog.cluster.volumes.get(origin).map(|volume| format!("volumes/{}", volume.name));
     if is_of_vm || vms::disk_directories(vm).into_iter().any(|disk| Some(disk) == volume) {
         return Ok(());

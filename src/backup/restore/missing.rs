@@ -27,7 +27,11 @@ pub(super) async fn run(client: &Cluster, store: &Store, arguments: &RestoreVm) 
         note(format!("warning: {backup} is skipped: {problem}"));
     }
     let restore_newest = async |catalog: &Catalog, disk: &Identity| {
-        restore(client, store, catalog, arguments, catalog.newest(disk)?, Wanted::Newest).await
+        let newest = catalog.newest(disk)?;
+        for warning in catalog.warnings(&newest.subject, newest) {
+            note(format!("warning: {warning}"));
+        }
+        restore(client, store, catalog, arguments, newest, Wanted::Newest).await
     };
     for (identity, vm) in &catalog.cluster.vms {
         let has_backup = catalog.has_data_of(identity);

@@ -11,8 +11,9 @@ mod write_vm;
 
 pub use arguments::RestoreVm;
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, names_a_time};
 use crate::inventory::{Identity, Inventory, find_loss};
+use crate::manifest::subject_of;
 use crate::operation::{RULES_CALLS, has_rules};
 use crate::source::Wanted;
 use crate::store::Store;
@@ -111,11 +112,14 @@ pub async fn restore_selected(
     {
         catalog.cluster = Inventory::read(client).await?;
     }
-    if which == Some(&chosen.name()) {
+    let subject = which.map_or(&*chosen.subject, subject_of);
+    for warning in catalog.warnings(which.unwrap_or(subject), &chosen) {
+        note(format!("warning: {warning}"));
+    }
+    if which.is_some_and(names_a_time) {
         return restore(client, store, &catalog, arguments, &chosen, Wanted::ThatBackup).await;
     }
-    let subject = which.unwrap_or(&chosen.subject);
-    if catalog.cluster.named(subject).is_some_and(|present| *present != chosen.identity) {
+    if catalog.cluster.named(subject).is_some_and(|present| !catalog.continues(present, &chosen)) {
         note(format!("warning: the present {subject} has no backup; {} is of an earlier one", chosen.backup));
     }
     for problem in catalog.unreadable.values() {

@@ -1,6 +1,8 @@
 //! Says what `--replace` takes away, before anything has changed.
 
-use crate::manifest::{Manifest, subject_of, volume_subject};
+use crate::inventory::Identity;
+use crate::manifest::{subject_of, volume_subject};
+use crate::source::Source;
 use crate::{vms, volumes};
 use blixard_client::{Cluster, view};
 use blixard_command::consent;
@@ -9,7 +11,8 @@ use blixard_command::failure::Failure;
 const PROMPT: &str = "Replace?";
 
 /// With `is_confirmed`, the requester knows already that the data goes.
-pub(super) fn confirm_for_vm(vm: &view::Vm, manifest: &Manifest, is_confirmed: bool) -> Result<(), Failure> {
+pub(super) fn confirm_for_vm(vm: &view::Vm, source: &Source<'_>, is_confirmed: bool) -> Result<(), Failure> {
+    let manifest = &source.manifest;
     if !has_replaceable_data(vm) {
         return Ok(());
     }
@@ -23,7 +26,8 @@ pub(super) fn confirm_for_vm(vm: &view::Vm, manifest: &Manifest, is_confirmed: b
         });
     }
     losses.extend(loss_of_snapshots(vm));
-    if manifest.identity.is_some() && vm.identity != manifest.identity {
+    let is_own = source.catalog.continues(&Identity::Vm(vm.identity.clone().unwrap_or_default()), source.chosen);
+    if manifest.identity.is_some() && vm.identity != manifest.identity && !is_own {
         losses.push(format!("the backup was taken of another VM than the present {}", vm.label()));
     }
     consent::ask_or_warn(&losses, PROMPT)

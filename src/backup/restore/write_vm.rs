@@ -4,7 +4,7 @@ use super::arguments::RestoreVm;
 use super::spec::RestoreSpec;
 use super::{container, replace, stand_in};
 use crate::manifest::{Manifest, SavedContainer};
-use crate::operation::{self, Operation, RULES_SWEEPS, has_rules};
+use crate::operation::{self, Operation, RULES_RISKS, RULES_SWEEPS, has_rules};
 use crate::save::remove_bases;
 use crate::source::Source;
 use crate::store::{ChunkSet, Store};
@@ -56,7 +56,22 @@ pub(super) async fn restore_vm(
     let set = manifest.set.clone().filter(|_| takes_records && !is_copy);
     let is_image_given = spec.is_given("image");
     let is_trial = arguments.trial;
-    let restore = Restore { client, store, backup, manifest, spec, volumes, last_boot, set, has_operations, is_trial };
+    let may_continue = !is_copy && has_rules(client, RULES_RISKS).await?;
+    let continues = source.predecessor().filter(|_| may_continue).map(|vm| (vm, source.chosen.rank.to_string()));
+    let restore = Restore {
+        client,
+        source,
+        store,
+        backup,
+        manifest,
+        spec,
+        volumes,
+        last_boot,
+        set,
+        continues,
+        has_operations,
+        is_trial,
+    };
     let reserved = if arguments.trial { None } else { restore.reserve_saved_vm(arguments).await? };
     let keeps_disk = reserved.as_ref().is_some_and(|(operation, _)| operation.keeps_disk);
     let is_new = reserved.is_none();
@@ -129,6 +144,7 @@ struct Created {
 
 struct Restore<'c> {
     client: &'c Cluster,
+    source: &'c Source<'c>,
     store: &'c Store,
     backup: String,
     manifest: Manifest,
@@ -139,6 +155,8 @@ struct Restore<'c> {
     last_boot: Option<SavedContainer>,
     /// The set that a new VM joins.
     set: Option<String>,
+    /// The VM whose history a new VM continues, and the backup's rank.
+    continues: Option<(&'c str, String)>,
     has_operations: bool,
     is_trial: bool,
 }
@@ -153,7 +171,7 @@ impl Restore<'_> {
         if arguments.replace
             && let Some(vm) = self.find_replaced(identity).await?
         {
-            replace::confirm_for_vm(&vm, &self.manifest, arguments.is_confirmed)?;
+            replace::confirm_for_vm(&vm, self.source, arguments.is_confirmed)?;
             remove_bases(self.client, &vm).await;
         }
         let container = self.last_boot_as_json();
@@ -303,6 +321,8 @@ impl Restore<'_> {
             ("container", container.as_deref()),
             ("switch-image", switches_image.then_some("yes")),
             ("set", self.set.as_deref()),
+            ("continues", self.continues.as_ref().map(|(vm, _)| *vm)),
+            ("order", self.continues.as_ref().map(|(_, rank)| rank.as_str())),
             ("name", self.spec.name.as_deref()),
             ("volumes", Some(&*self.volumes)),
             ("instance-id", self.manifest.instance_id.as_deref()),

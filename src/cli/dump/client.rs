@@ -1,7 +1,7 @@
 //! A client of `/dump`. It also supplies the chunks of backups that lie on this machine.
 
-use blixard_api::dump::{Backup, DIRECTORY_ENTRIES_MAX, Entry, LINE_BYTES_MAX, SUPPLIED_PREFIX, Version};
-use blixard_backup::catalog::Catalog;
+use blixard_api::dump::{Backup, DIRECTORY_ENTRIES_MAX, Entry, LINE_BYTES_MAX, Listed, SUPPLIED_PREFIX, Version};
+use blixard_backup::catalog::{Catalog, ChoiceError};
 use blixard_backup::dump as saved;
 use blixard_backup::inventory::Inventory;
 use blixard_backup::manifest::ChunkId;
@@ -9,7 +9,8 @@ use blixard_backup::store::{MANIFESTS, Store};
 use blixard_client::Cluster;
 use blixard_client::internal::attribute;
 use blixard_command::failure::{Failure, at};
-use blixard_command::output::print_error;
+use blixard_command::older_nodes;
+use blixard_command::output::{print_error, warn};
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
 use blixard_text::Code;
@@ -20,7 +21,7 @@ use blixard_util::task::{Task, TaskKind};
 use bytes::Bytes;
 use clap::Args;
 use serde::de::DeserializeOwned;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use tokio::sync::Mutex;
 
@@ -30,7 +31,7 @@ const FILE: &str = "dump";
 /// Each takes an open file of the tree. It is more than a user can have readers.
 const SUPPLIES_MAX: usize = 8;
 /// A reader may have been taken over by the disk that it reads.
-const LISTING_BYTES_MAX: usize = 512 << 20;
+pub(super) const LISTING_BYTES_MAX: usize = 512 << 20;
 
 #[derive(Debug, Clone, Args)]
 pub struct BackupDirectory {
@@ -48,12 +49,14 @@ impl BackupDirectory {
 pub(crate) struct DumpClient {
     cluster: Cluster,
     directory: Option<PathBuf>,
+    /// What each name that the user has given stands for during this command.
+    resolved: Mutex<BTreeMap<String, String>>,
     /// Oldest first.
     supplies: Mutex<VecDeque<Supply>>,
 }
 
 struct Supply {
-    /// As the user has given it.
+    /// The backup's whole name.
     name: String,
     version: String,
     task: Task<()>,
@@ -96,7 +99,12 @@ pub(super) fn malformed() -> Failure {
 
 impl DumpClient {
     pub(crate) fn new(cluster: &Cluster, directory: &BackupDirectory) -> DumpClient {
-        DumpClient { cluster: cluster.clone(), directory: directory.from.clone(), supplies: Mutex::default() }
+        DumpClient {
+            cluster: cluster.clone(),
+            directory: directory.from.clone(),
+            resolved: Mutex::default(),
+            supplies: Mutex::default(),
+        }
     }
 
     pub(super) fn cluster(&self) -> &Cluster {
@@ -116,17 +124,18 @@ impl DumpClient {
         Ok(Answer { file, offset: 0 })
     }
 
-    /// `path` is escaped, and `more` has further attributes.
+    /// `name` is as the user has given it. `path` is escaped, and `more` has further attributes.
     pub(crate) async fn ask_about(&self, kind: &str, name: &str, path: &str, more: &str) -> Result<Answer, Failure> {
-        self.ask(&format!("{} {} {more}", attribute(kind, &self.version(name).await?), attribute("path", path))).await
+        self.ask_exactly(kind, &self.exact_name(name).await?, path, more).await
+    }
+
+    /// The same for the `version` of a [`Version`].
+    pub(super) async fn ask_exactly(&self, kind: &str, exact: &str, path: &str, more: &str) -> Result<Answer, Failure> {
+        self.ask(&format!("{} {} {more}", attribute(kind, &self.supplied(exact).await?), attribute("path", path))).await
     }
 
     pub(crate) async fn stat(&self, name: &str, path: &str) -> Result<Entry, Failure> {
         self.ask_about("stat", name, path, "").await?.lines(LINE_BYTES_MAX).await?.pop().ok_or_else(malformed)
-    }
-
-    pub(super) async fn list(&self, name: &str, path: &str) -> Result<Vec<Entry>, Failure> {
-        self.ask_about("list", name, path, "").await?.lines(LISTING_BYTES_MAX).await
     }
 
     pub(super) async fn snapshots(&self, subject: &str) -> Result<Vec<Version>, Failure> {
@@ -137,16 +146,67 @@ impl DumpClient {
         }
     }
 
-    pub(super) async fn backups(&self, subject: &str) -> Result<Vec<Version>, Failure> {
-        let Some(dir) = &self.directory else {
-            return self.ask(&attribute("backups", subject)).await?.lines(LISTING_BYTES_MAX).await;
-        };
-        let subject = subject.to_owned();
-        with_catalog(dir, move |_, catalog| Ok(saved::versions(catalog, &subject))).await
+    /// Warns of the plans that do not answer. The result is true if all have.
+    pub(super) async fn backups(&self, subject: &str) -> Result<(Vec<Version>, bool), Failure> {
+        if let Some(dir) = &self.directory {
+            let subject = subject.to_owned();
+            return self.with_catalog(dir, move |_, catalog| Ok((saved::versions(catalog, &subject), true))).await;
+        }
+        let partial = if older_nodes::is_older(&self.cluster).await { "" } else { "partial=yes" };
+        let answer = self.ask(&format!("{} {partial}", attribute("backups", subject))).await?;
+        let (mut versions, mut is_complete) = (Vec::new(), true);
+        for line in answer.lines(LISTING_BYTES_MAX).await? {
+            match line {
+                Listed::Version(version) => versions.push(version),
+                Listed::Problem { problem } => {
+                    warn(format!("some backups may be missing: {problem}"));
+                    is_complete = false;
+                }
+            }
+        }
+        Ok((versions, is_complete))
     }
 
-    /// The name of a version for the node. A backup on this machine is supplied from now on.
-    pub(super) async fn version(&self, name: &str) -> Result<String, Failure> {
+    /// None if the node is too old to tell.
+    pub(super) async fn resolve(&self, name: &str) -> Result<Option<Version>, Failure> {
+        if let Some(dir) = self.directory.as_ref().filter(|_| name.contains('@')) {
+            let (name, shown_dir) = (name.to_owned(), dir.clone());
+            let choose = move |_: &Store, catalog: &Catalog| match catalog.select(Some(&name)) {
+                Ok(saved) => Ok(Version { warnings: catalog.warnings(&name, saved), ..saved::version(saved) }),
+                Err(ChoiceError::NotFound(_)) => Err(not_in(&shown_dir, &name)),
+                Err(error) => Err(error.into()),
+            };
+            return self.with_catalog(dir, choose).await.map(Some);
+        }
+        if older_nodes::is_older(&self.cluster).await {
+            return Ok(None);
+        }
+        Ok(self.ask(&attribute("resolve", name)).await?.lines(LINE_BYTES_MAX).await?.pop())
+    }
+
+    /// The name of a version for the node.
+    pub(crate) async fn version(&self, name: &str) -> Result<String, Failure> {
+        self.supplied(&self.exact_name(name).await?).await
+    }
+
+    /// A name such as `web@latest` means one version for the whole command, even if a plan saves meanwhile.
+    async fn exact_name(&self, name: &str) -> Result<String, Failure> {
+        let mut resolved = self.resolved.lock().await;
+        if let Some(exact) = resolved.get(name) {
+            return Ok(exact.clone());
+        }
+        let Some(Version { version, warnings, .. }) = self.resolve(name).await? else { return Ok(name.to_owned()) };
+        let without_plan = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
+        if name.contains('@') && without_plan(name) != without_plan(&version) {
+            print_error(format_args!("{name} is {}", blixard_text::one_line(&without_plan(&version))));
+        }
+        warnings.iter().for_each(warn);
+        resolved.insert(name.to_owned(), version.clone());
+        Ok(version)
+    }
+
+    /// A backup on this machine is supplied from now on, under the name that this returns.
+    async fn supplied(&self, name: &str) -> Result<String, Failure> {
         let Some(dir) = self.directory.as_ref().filter(|_| name.contains('@')) else { return Ok(name.to_owned()) };
         let mut supplies = self.supplies.lock().await;
         supplies.retain(|supply| !supply.task.is_finished());
@@ -154,11 +214,8 @@ impl DumpClient {
             return Ok(supply.version.clone());
         }
         let wanted = name.to_owned();
-        let backup = with_catalog(dir, move |store, catalog| saved::describe(store, catalog, &wanted)).await?;
-        let backup = backup.ok_or_else(|| {
-            let (name, dir) = (shown(name), dir.display());
-            Failure::Vm(format!("the backup '{name}' was not found; 'blixard backup list {dir}' lists them"))
-        })?;
+        let found = self.with_catalog(dir, move |store, catalog| saved::find(store, catalog, &wanted)).await?.pop();
+        let backup = found.ok_or_else(|| not_in(dir, name))?;
         // The same data gets the same key, so a later command finds its reader again.
         let hash = ChunkId::of(serde_json::json!(backup).to_string().as_bytes());
         let key = format!("{:032x}", hash.key());
@@ -172,21 +229,30 @@ impl DumpClient {
         supplies.push_back(Supply { name: name.to_owned(), version: version.clone(), task });
         Ok(version)
     }
+
+    async fn with_catalog<T: Send + 'static>(
+        &self,
+        dir: &Path,
+        work: impl FnOnce(&Store, &Catalog) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let dir = dir.to_owned();
+        // Without the cluster's records, the manifests still have most of them.
+        let cluster = Inventory::read(&self.cluster).await.unwrap_or_default();
+        let done = blocking::run(move || {
+            if !dir.join(MANIFESTS).is_dir() {
+                let dir = dir.display();
+                return Err(Failure::Vm(format!("{dir} is no directory of backups: it has no '{MANIFESTS}'")));
+            }
+            let store = Store::unlocked(&dir);
+            work(&store, &Catalog::read(&store, cluster)?)
+        });
+        done.await.map_err(Failure::Vm)?
+    }
 }
 
-async fn with_catalog<T: Send + 'static>(
-    dir: &Path,
-    work: impl FnOnce(&Store, &Catalog) -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    let dir = dir.to_owned();
-    let done = blocking::run(move || {
-        if !dir.join(MANIFESTS).is_dir() {
-            return Err(Failure::Vm(format!("{} is no directory of backups: it has no '{MANIFESTS}'", dir.display())));
-        }
-        let store = Store::unlocked(&dir);
-        work(&store, &Catalog::read(&store, Inventory::default())?)
-    });
-    done.await.map_err(Failure::Vm)?
+fn not_in(dir: &Path, name: &str) -> Failure {
+    let (name, dir) = (shown(name), dir.display());
+    Failure::Vm(format!("the backup '{name}' was not found; 'blixard backup list {dir}' lists them"))
 }
 
 /// After a failure the file closes, which ends the reader.

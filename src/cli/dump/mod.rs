@@ -1,12 +1,16 @@
 //! The commands that read the files in snapshots and backups, through `/dump`.
 
+#[cfg(target_os = "linux")]
+mod blocks;
 mod client;
+#[cfg(target_os = "linux")]
+mod contents;
 #[cfg(target_os = "linux")]
 mod links;
 #[cfg(target_os = "linux")]
 mod mount;
 #[cfg(target_os = "linux")]
-mod mounted_file;
+mod nodes;
 
 pub(crate) use client::{BackupDirectory, DumpClient};
 #[cfg(target_os = "linux")]

@@ -1,15 +1,18 @@
-//! `blixard cp`: its arguments and direction. Both directions run a shell script in the guest, which needs only tools
-//! that busybox and coreutils have in common.
+//! `blixard cp`: its arguments and direction.
+//!
+//! A plain copy runs a shell script in the guest, which needs only tools that busybox and coreutils have in common.
+//! With `-a`, and between guests, the agent packs and unpacks.
 
 use super::download::{download, download_version};
-use super::paths::{GuestPath, VersionPath, copy_name, is_standard_stream};
+use super::into_guest;
+use super::paths::{Extent, GuestPath, VersionPath, copy_name, is_standard_stream};
 use super::upload::upload;
 use super::{catch_all_signals, exit_code_for};
 use crate::dump::{BackupDirectory, DumpClient};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::print_error;
-use blixard_command::progress;
+use blixard_command::{older_nodes, progress};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -23,16 +26,19 @@ pub struct Cp {
     /// Copy a directory with its contents
     #[arg(short, long)]
     recursive: bool,
+    /// Like -r, and keep times, modes, hard links and holes, and for root the owners; a copy between VMs always does
+    #[arg(short, long)]
+    archive: bool,
     #[command(flatten)]
     directory: BackupDirectory,
     /// Local files, VM:PATH, VM/SNAPSHOT:/PATH, VM@TIME:/PATH, VM@latest:/PATH, or '-' for standard input
     #[arg(required = true)]
     source: Vec<PathBuf>,
-    /// A local file or directory, VM:PATH, or '-' for standard output
+    /// A local file or directory, VM:PATH, or '-' for standard output, which gets a directory as a tar archive
     target: PathBuf,
 }
 
-/// Copies between this host and a guest.
+/// Copies between this host, guests, snapshots and backups.
 pub async fn copy(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
     // Dropping the transfer removes its temporary files.
     let mut signals = catch_all_signals()?;
@@ -44,11 +50,23 @@ pub async fn copy(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
 
 /// As with cp(1), a source that cannot be copied does not stop the others.
 async fn copy_all(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
-    let Cp { recursive, directory, source: sources, target } = args;
+    let Cp { recursive, archive, directory, source: sources, target } = args;
+    let extent = match (archive, recursive) {
+        (true, _) => Extent::Exact,
+        (false, true) => Extent::Recursive,
+        (false, false) => Extent::File,
+    };
     // The running VM's file must not pass for that of a backup.
     let is_backup = |source: &PathBuf| VersionPath::parse(source).is_some_and(|saved| saved.version.contains('@'));
     if directory.is_given() && !sources.iter().all(is_backup) {
         return Err(Failure::InvalidArguments("--from copies from backups; write each source as VM@latest:/PATH"));
+    }
+    let is_from_guest = |source: &PathBuf| {
+        VersionPath::parse(source).is_some() || matches!(GuestPath::parse(source.as_os_str()), Ok(Some(_)))
+    };
+    let is_between_guests = GuestPath::parse(target.as_os_str())?.is_some() && sources.iter().any(is_from_guest);
+    if (*archive || is_between_guests) && older_nodes::is_older(client).await {
+        return Err(Failure::InvalidArguments("-a, and a copy between VMs, need the node to be upgraded first"));
     }
     let dump = DumpClient::new(client, directory);
     let has_several = sources.len() > 1;
@@ -62,7 +80,7 @@ async fn copy_all(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
             }
         };
         let copied = match name == "." || names.insert(name) {
-            true => copy_one(client, &dump, source, target, *recursive, has_several).await,
+            true => copy_one(client, &dump, source, target, extent, has_several).await,
             false => Err(Failure::GuestAccess(format!("{source:?} is skipped: an earlier source has the same name"))),
         };
         match copied {
@@ -81,29 +99,31 @@ async fn copy_one(
     dump: &DumpClient,
     source: &Path,
     target: &Path,
-    recursive: bool,
+    extent: Extent,
     needs_directory: bool,
 ) -> Result<(), Failure> {
+    let recursive = extent != Extent::File;
+    let mut guest_target = GuestPath::parse(target.as_os_str())?;
+    if needs_directory && guest_target.is_none() && !target.is_dir() {
+        return Err(Failure::InvalidArguments(NEEDS_DIRECTORY));
+    }
+    if needs_directory {
+        guest_target = guest_target.map(GuestPath::into_directory);
+    }
     let transfer = async {
         if let Some(saved) = VersionPath::parse(source) {
-            if GuestPath::parse(target.as_os_str())?.is_some() {
-                return Err(Failure::InvalidArguments(
-                    "a snapshot or a backup is copied only to this machine; copy it here first, and then to the VM",
-                ));
-            }
-            if needs_directory && !target.is_dir() {
-                return Err(Failure::InvalidArguments(NEEDS_DIRECTORY));
-            }
-            return explained_copy(client, download_version(dump, &saved, target, recursive)).await;
+            return match &guest_target {
+                Some(guest) => explained_copy(client, into_guest::from_version(dump, &saved, guest, recursive)).await,
+                None => explained_copy(client, download_version(dump, &saved, target, extent)).await,
+            };
         }
-        match (GuestPath::parse(source.as_os_str())?, GuestPath::parse(target.as_os_str())?) {
-            (None, Some(target)) if needs_directory => {
-                upload(client, source, &target.into_directory(), recursive).await
+        match (GuestPath::parse(source.as_os_str())?, &guest_target) {
+            (None, Some(guest)) => upload(client, source, guest, extent).await,
+            (Some(source), None) => download(client, &source, target, extent).await,
+            (Some(source), Some(guest)) => {
+                explained_copy(client, into_guest::from_guest(dump, &source, guest, recursive)).await
             }
-            (None, Some(target)) => upload(client, source, &target, recursive).await,
-            (Some(_), None) if needs_directory && !target.is_dir() => Err(Failure::InvalidArguments(NEEDS_DIRECTORY)),
-            (Some(source), None) => download(client, &source, target, recursive).await,
-            _ => Err(Failure::InvalidArguments(
+            (None, None) => Err(Failure::InvalidArguments(
                 "either the sources or the target must be VM:PATH, or the sources VM/SNAPSHOT:/PATH; write a local \
                  name that has a colon as ./NAME",
             )),

@@ -2,23 +2,21 @@
 //! mode bit beyond the permissions.
 
 use super::Sink;
-use super::merge::merge;
-use super::paths::{Attributes, DOWNLOAD_BITS, GuestPath, VersionPath, copy_name, is_standard_stream, local};
-use super::staging::Staging;
-use super::unpack::unpack;
+use super::paths::{Extent, GuestPath, VersionPath, copy_name, is_standard_stream, local};
 use crate::dump::DumpClient;
-use blixard_api::dump::{DIRECTORY, escape};
+use blixard_api::dump::{DIRECTORY, Entry, escape};
 use blixard_client::Cluster;
-use blixard_client::internal::{DOWNLOAD_SCRIPT, Session, SessionFile};
+use blixard_client::internal::{DOWNLOAD_SCRIPT, Session, SessionFile, attribute};
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
+use blixard_copy::{Attributes, DOWNLOAD_BITS, SparseFile, Staging, merge, unpack};
 use bytes::Bytes;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The longest first line of the script's output, in bytes.
 const HEADER_BYTES_MAX: usize = 32;
@@ -30,27 +28,50 @@ struct Header {
     mode: u32,
 }
 
-pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, recursive: bool) -> Result<(), Failure> {
-    let (sink, staging) = open_target(&source.name(), to)?;
-    let recursive = recursive && staging.is_some();
-    let session =
-        Session::start_script(client, &source.vm, DOWNLOAD_SCRIPT, &[&source.path, &recursive.to_string()]).await?;
-    let receive = async {
-        let Some((header, rest)) = read_header(&session.out).await? else { return Ok(None) };
-        if header.is_directory && !recursive {
-            return Err(malformed());
-        }
-        let mut sink = sink;
-        sink.write(&rest).await?;
-        sink.copy_from(&session.out).await.map(|()| Some(header))
+/// What the received data is.
+#[derive(Debug, Clone, Copy)]
+enum Received {
+    Plain(Header),
+    ExactArchive,
+}
+
+/// Where the data goes as it arrives.
+enum Target {
+    /// Standard output, a device or a named pipe, with its name unless it is the first.
+    Stream(Sink, Option<PathBuf>),
+    Staged(SparseFile, Staging),
+}
+
+pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, extent: Extent) -> Result<(), Failure> {
+    let mut target = Target::open(&source.name(), to)?;
+    let session = if extent == Extent::Exact {
+        Session::dial(client, &source.vm, &attribute("pack", &escape(source.path.as_bytes()))).await?
+    } else {
+        let recursive = (extent == Extent::Recursive).to_string();
+        Session::start_script(client, &source.vm, DOWNLOAD_SCRIPT, &[&source.path, &recursive]).await?
     };
-    let (header, warning) = session.run_script(async { Ok(()) }, receive).await.map_err(|failure| match failure {
-        Failure::Output(error) if !is_standard_stream(to) => local(to)(error),
-        other => other,
-    })?;
+    let receive = async {
+        let (received, mut data) = if extent == Extent::Exact {
+            (Received::ExactArchive, Bytes::new())
+        } else {
+            let Some((header, rest)) = read_header(&session.out).await? else { return Ok(None) };
+            if header.is_directory && extent == Extent::File {
+                return Err(malformed());
+            }
+            (Received::Plain(header), rest)
+        };
+        check_printable(received, to)?;
+        loop {
+            target.write(&data).await?;
+            data = session.out.read().await?;
+            if data.is_empty() {
+                return Ok(Some(received));
+            }
+        }
+    };
+    let (received, warning) = session.run_script(async { Ok(()) }, receive).await?;
     warning.iter().for_each(warn);
-    let header = header.ok_or_else(malformed)?;
-    staging.map_or(Ok(()), |staging| commit(&staging, header).map_err(local(&staging.target)))
+    target.commit(received.ok_or_else(malformed)?)
 }
 
 /// The same from a snapshot or a backup. What cannot be read of a directory fails the command after the rest is copied.
@@ -58,63 +79,95 @@ pub(super) async fn download_version(
     dump: &DumpClient,
     source: &VersionPath,
     to: &Path,
-    recursive: bool,
+    extent: Extent,
 ) -> Result<(), Failure> {
-    let (version, path) = (&source.version, escape(source.path.as_os_str().as_bytes()));
-    let (mut sink, staging) = open_target(copy_name(&source.path), to)?;
-    let entry = dump.stat(version, &path).await?;
-    if let Some(warning) = &entry.warning {
-        warn(blixard_text::one_line(warning));
-    }
+    let mut target = Target::open(copy_name(&source.path), to)?;
+    let entry = describe(dump, source, extent != Extent::File).await?;
     let header = Header { is_directory: entry.file_type() == DIRECTORY, mode: entry.mode & DOWNLOAD_BITS };
-    let mut answer = match header.is_directory {
-        false => dump.ask_about("read", version, &path, "").await?,
-        true if recursive && staging.is_some() => dump.ask_about("tar", version, &path, "partial=yes").await?,
-        true => return Err(Failure::GuestAccess(format!("{version}:{path} is a directory; use -r and a local name"))),
+    let (received, kind, more) = match extent {
+        Extent::Exact => (Received::ExactArchive, "tar", "partial=yes exact=yes"),
+        _ if header.is_directory => (Received::Plain(header), "tar", "partial=yes"),
+        _ => (Received::Plain(header), "read", ""),
     };
+    check_printable(received, to)?;
+    let mut answer = dump.ask_about(kind, &source.version, &escape(source.path.as_os_str().as_bytes()), more).await?;
     while let Some(data) = answer.next().await? {
-        sink.write(&data).await.map_err(|failure| match failure {
-            Failure::Output(error) if !is_standard_stream(to) => local(to)(error),
-            other => other,
-        })?;
+        target.write(&data).await?;
     }
-    staging.map_or(Ok(()), |staging| commit(&staging, header).map_err(local(&staging.target)))?;
-    if entry.problems_below.is_empty() {
+    target.commit(received)?;
+    check_complete(&entry)
+}
+
+/// Prints the source's warning, and refuses a directory unless the copy is recursive.
+pub(super) async fn describe(dump: &DumpClient, source: &VersionPath, recursive: bool) -> Result<Entry, Failure> {
+    let (version, path) = (&source.version, escape(source.path.as_os_str().as_bytes()));
+    let entry = dump.stat(version, &path).await?;
+    entry.warning.iter().for_each(warn);
+    if entry.file_type() == DIRECTORY && !recursive {
+        return Err(Failure::GuestAccess(format!("{version}:{path} is a directory; use -r")));
+    }
+    Ok(entry)
+}
+
+pub(super) fn check_complete(source: &Entry) -> Result<(), Failure> {
+    if source.problems_below.is_empty() {
         return Ok(());
     }
-    let problems = entry.problems_below.join("; ");
+    let problems = source.problems_below.join("; ");
     Err(Failure::GuestAccess(format!("the copy is incomplete: {}", blixard_text::one_line(&problems))))
+}
+
+fn check_printable(received: Received, to: &Path) -> Result<(), Failure> {
+    let is_archive = !matches!(received, Received::Plain(Header { is_directory: false, .. }));
+    if is_archive && is_standard_stream(to) && io::stdout().is_terminal() {
+        return Err(Failure::InvalidArguments("this prints a tar archive; send it to a file or a pipe"));
+    }
+    Ok(())
 }
 
 fn malformed() -> Failure {
     Failure::GuestAccess("the guest sent a malformed reply; nothing was copied".to_owned())
 }
 
-/// Opens the file that receives the data. Standard output, devices and named pipes are written directly.
-fn open_target(name: &OsStr, to: &Path) -> Result<(Sink, Option<Staging>), Failure> {
-    if is_standard_stream(to) {
-        return Ok((Sink::new(io::stdout())?, None));
+impl Target {
+    fn open(name: &OsStr, to: &Path) -> Result<Target, Failure> {
+        if is_standard_stream(to) {
+            return Ok(Target::Stream(Sink::new(io::stdout())?, None));
+        }
+        let path = if to.is_dir() {
+            to.join(name)
+        } else if to.is_symlink() && to.is_file() {
+            // Follow only a link that the user has named. An earlier `cp -r` may have brought others from the guest.
+            fs::canonicalize(to).map_err(local(to))?
+        } else {
+            to.to_owned()
+        };
+        let existing = if path == to { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
+        if existing.is_ok_and(|existing| !existing.is_file() && !existing.is_dir() && !existing.is_symlink()) {
+            let file = File::options().write(true).open(&path).map_err(local(&path))?;
+            return Ok(Target::Stream(Sink::new(file)?, Some(path)));
+        }
+        let staging = Staging::create(path.clone()).map_err(local(&path))?;
+        let file = File::create_new(staging.received()).map_err(local(&path))?;
+        Ok(Target::Staged(SparseFile::new(file), staging))
     }
-    let target = if to.is_dir() {
-        to.join(name)
-    } else if to.is_symlink() && to.is_file() {
-        // Follow only a link that the user has named. An earlier `cp -r` may have brought others from the guest.
-        fs::canonicalize(to).map_err(local(to))?
-    } else {
-        to.to_owned()
-    };
-    let existing = if target == to { fs::metadata(&target) } else { fs::symlink_metadata(&target) };
-    let open = || match existing {
-        Ok(existing) if !existing.is_file() && !existing.is_dir() && !existing.is_symlink() => {
-            Ok((File::options().write(true).open(&target)?, None))
+
+    async fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+        match self {
+            Target::Staged(file, staging) => file.write_all(data).map_err(local(&staging.target)),
+            Target::Stream(sink, name) => match (sink.write(data).await, name) {
+                (Err(Failure::Output(error)), Some(name)) => Err(local(name)(error)),
+                (written, _) => written,
+            },
         }
-        _ => {
-            let staging = Staging::create(target.clone())?;
-            Ok((File::create_new(staging.received())?, Some(staging)))
-        }
-    };
-    let (file, staging) = open().map_err(local(&target))?;
-    Ok((Sink::new(file)?, staging))
+    }
+
+    /// Moves the complete copy into place.
+    fn commit(self, received: Received) -> Result<(), Failure> {
+        let Target::Staged(mut file, staging) = self else { return Ok(()) };
+        let path = staging.target.clone();
+        file.flush().and_then(|()| install(staging, received)).map_err(local(&path))
+    }
 }
 
 /// Returns the header and the data that arrived with it; None if the script failed before it printed anything.
@@ -142,12 +195,19 @@ impl Header {
     }
 }
 
-/// Moves the complete copy into place.
-fn commit(staging: &Staging, header: Header) -> io::Result<()> {
-    if header.is_directory {
-        let tree = staging.tree();
+fn install(staging: Staging, received: Received) -> io::Result<()> {
+    let tree = staging.tree();
+    let unpack_with = |attributes| {
         fs::create_dir(&tree)?;
-        unpack(BufReader::new(File::open(staging.received())?), &tree, Attributes::OfTarget)?;
+        unpack(BufReader::new(File::open(staging.received())?), &tree, attributes, &warn)
+    };
+    let Received::Plain(header) = received else {
+        let attributes = Attributes::Ordinary { has_owners: rustix::process::geteuid().is_root() };
+        let unpacked = unpack_with(attributes)?;
+        return staging.install(unpacked, attributes);
+    };
+    if header.is_directory {
+        unpack_with(Attributes::OfTarget)?;
         fs::set_permissions(&tree, Permissions::from_mode(header.mode | 0o700))?;
         return merge(&tree, &staging.target, Attributes::OfTarget);
     }

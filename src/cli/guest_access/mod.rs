@@ -8,17 +8,15 @@ mod dial;
 mod download;
 mod exec;
 mod exportfs;
+mod into_guest;
 mod inventory;
-pub(crate) mod merge;
 pub(crate) mod paths;
 mod screen_modes;
 #[cfg(target_os = "linux")]
 mod share;
 mod ssh;
 mod ssh_line;
-pub(crate) mod staging;
 mod terminal;
-pub(crate) mod unpack;
 mod upload;
 mod vnc;
 

@@ -1,4 +1,4 @@
-//! Local and guest paths of `blixard cp`, and the mode bits that a copy keeps.
+//! Local and guest paths of `blixard cp`.
 
 use blixard_api::dump::VOLUME_PREFIX;
 use blixard_client::internal::script_path;
@@ -8,18 +8,13 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The mode bits that a copy keeps: not setuid, setgid or sticky.
-pub(super) const PERMISSION_BITS: u32 = 0o777;
-/// The mode bits that a guest may choose on the host: it cannot make a file writable for other users.
-pub(super) const DOWNLOAD_BITS: u32 = 0o755;
-
-/// Which attributes a copy from an untrusted source gets, within [`DOWNLOAD_BITS`].
+/// What a copy takes of its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Attributes {
-    /// The present time, and the mode of a file that it replaces.
-    OfTarget,
-    /// The time and the mode of the source.
-    OfSource,
+pub(super) enum Extent {
+    File,
+    Recursive,
+    /// With the attributes too.
+    Exact,
 }
 
 /// A path in a guest.
@@ -63,7 +58,7 @@ impl VersionPath {
     /// `VM/NAME:/PATH` is also a valid local path, so it names a snapshot only if there is no such file.
     pub(super) fn parse(source: &Path) -> Option<VersionPath> {
         let bytes = source.as_os_str().as_bytes();
-        let (version, path) = bytes.split_at_checked(bytes.iter().position(|byte| *byte == b':')?)?;
+        let (version, path) = bytes.split_at_checked(end_of_version(bytes)?)?;
         let (version, path) = (str::from_utf8(version).ok()?, Path::new(OsStr::from_bytes(path.get(1..)?)));
         let is_version = match version.split_once('/') {
             None => version.contains('@') || version.starts_with(VOLUME_PREFIX),
@@ -76,10 +71,24 @@ impl VersionPath {
     }
 }
 
-/// The name of a source's copy within a target directory. For `site/.` it is `.`, which copies the contents.
+/// The place of the colon before the path. A backup's time may have colons too, as in `web@2027-01-04T16:44:/etc`.
+fn end_of_version(source: &[u8]) -> Option<usize> {
+    for (at, _) in source.iter().enumerate().filter(|(_, byte)| **byte == b':') {
+        let (before, after) = source.split_at(at);
+        let time = before.rsplit(|byte| *byte == b'@').next().filter(|time| time.len() < before.len());
+        let follows_hour = time.is_some_and(|time| time.contains(&b'T') && time.last().is_some_and(u8::is_ascii_digit));
+        let has_more_time =
+            after.get(1).is_some_and(u8::is_ascii_digit) && after.iter().skip(1).any(|byte| *byte == b':');
+        if !(follows_hour && has_more_time) {
+            return Some(at);
+        }
+    }
+    None
+}
+
+/// See [`blixard_api::dump::copy_name`].
 pub(super) fn copy_name(source: &Path) -> &OsStr {
-    let last = source.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
-    OsStr::from_bytes(last.filter(|name| *name != b"..").unwrap_or(b"."))
+    OsStr::from_bytes(blixard_api::dump::copy_name(source.as_os_str().as_bytes()))
 }
 
 pub(super) fn not_utf8(name: &OsStr) -> Failure {
@@ -103,7 +112,14 @@ mod tests {
     #[test]
     fn a_version_is_told_from_a_vm_and_from_a_local_path() {
         let version = |text: &str| VersionPath::parse(text.as_ref()).map(|saved| saved.version);
-        for name in ["web/monday", "web@latest", "web@latest/nightly", "volume_data", "volume_data@2027"] {
+        for name in [
+            "web/monday",
+            "web@latest",
+            "web@latest/nightly",
+            "volume_data",
+            "volume_data@2027",
+            "web@2027-01-04T16:44:42.1Z",
+        ] {
             assert_eq!(version(&format!("{name}:/etc/a:b")).as_deref(), Some(name));
         }
         for text in ["web:/etc", "web:/a@b", "./web:/x", "/tmp/a:/b", "a/b/c:/d", "logs/12:00", "a@b"] {

@@ -1,14 +1,18 @@
 //! Copies a file or a directory into a guest.
 
-use super::paths::{GuestPath, PERMISSION_BITS, copy_name, is_standard_stream, local, not_utf8};
+use super::paths::{Extent, GuestPath, copy_name, is_standard_stream, local, not_utf8};
 use crate::exclude::Excludes;
-use crate::pack::{self, Holes};
+use crate::pack;
+use blixard_api::dump::escape;
 use blixard_client::Cluster;
-use blixard_client::internal::{Session, UPLOAD_SCRIPT};
+use blixard_client::internal::{Session, UPLOAD_SCRIPT, attribute};
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
+use blixard_copy::PERMISSION_BITS;
+use blixard_copy::pack::{Format, data_bytes, filled_holes};
 use futures::future::BoxFuture;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use tokio::io::AsyncRead;
@@ -24,10 +28,39 @@ struct Source {
     mode: String,
 }
 
-pub(super) async fn upload(client: &Cluster, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
-    let Source { data, archiver, name, mode } = Source::open(path, recursive).await?;
+pub(super) async fn upload(client: &Cluster, path: &Path, target: &GuestPath, extent: Extent) -> Result<(), Failure> {
+    if extent == Extent::Exact {
+        return upload_exactly(client, path, target).await;
+    }
+    let Source { data, archiver, name, mode } = Source::open(path, extent == Extent::Recursive).await?;
     let kind = if archiver.is_some() { "directory" } else { "file" };
     let session = Session::start_filter(client, &target.vm, UPLOAD_SCRIPT, &[&target.path, kind, &name, &mode]).await?;
+    send(&session, path, data, archiver).await
+}
+
+async fn upload_exactly(client: &Cluster, path: &Path, target: &GuestPath) -> Result<(), Failure> {
+    if is_standard_stream(path) {
+        return Err(Failure::InvalidArguments("standard input has no attributes to keep; leave out -a"));
+    }
+    tokio::fs::metadata(path).await.map_err(local(path))?;
+    // Another user's files all have an owner that means nothing in the guest.
+    let keep = if rustix::process::geteuid().is_root() { "owners" } else { "modes" };
+    let words = [
+        attribute("unpack", &escape(target.path.as_bytes())),
+        attribute("name", &escape(copy_name(path).as_bytes())),
+        attribute("keep", keep),
+    ];
+    let session = Session::dial(client, &target.vm, &words.join(" ")).await?;
+    let (data, archiver) = pack::stream(path, Format::Exact, Excludes::default()).map_err(local(path))?;
+    send(&session, path, data, Some(archiver)).await
+}
+
+async fn send(
+    session: &Session,
+    path: &Path,
+    data: impl AsyncRead + Unpin,
+    archiver: Option<BoxFuture<'static, io::Result<()>>>,
+) -> Result<(), Failure> {
     let input = async {
         if !session.send(data).await? {
             return Ok(());
@@ -58,12 +91,15 @@ impl Source {
         let name = copy_name(path);
         let name = name.to_str().ok_or_else(|| not_utf8(name))?.to_owned();
         if !metadata.is_dir() {
+            if metadata.is_file() && data_bytes(path, &metadata).is_ok_and(|bytes| bytes < metadata.len()) {
+                warn(filled_holes(path));
+            }
             return Ok(Source { data: Box::new(file), archiver: None, name, mode });
         }
         if !recursive {
             return Err(Failure::GuestAccess(format!("{} is a directory; use -r", path.display())));
         }
-        let (data, archiver) = pack::stream(path, Holes::Filled, Excludes::default()).map_err(local(path))?;
+        let (data, archiver) = pack::stream(path, Format::Plain, Excludes::default()).map_err(local(path))?;
         Ok(Source { data: Box::new(data), archiver: Some(archiver), name, mode })
     }
 }
@@ -100,7 +136,7 @@ mod tests {
         fs::write(path("copy/-f $x"), "stale").unwrap();
         run(UPLOAD_SCRIPT, &["./copy", "directory", ".", "750"], archive);
         fs::create_dir(path("unpacked")).unwrap();
-        super::super::unpack::unpack(archive, &path("unpacked"), super::super::paths::Attributes::OfTarget).unwrap();
+        blixard_copy::unpack(archive, &path("unpacked"), blixard_copy::Attributes::OfTarget, &warn).unwrap();
         for copy in ["copy/-f $x", "unpacked/-f $x"] {
             assert_eq!(fs::read(path(copy)).unwrap(), b"two");
         }

@@ -3,10 +3,7 @@
 use super::read_job;
 use super::received::Received;
 use super::stale_files::StaleFiles;
-use crate::guest_access::merge::merge;
-use crate::guest_access::paths::{Attributes, local};
-use crate::guest_access::staging::Staging;
-use crate::guest_access::unpack::unpack;
+use crate::guest_access::paths::local;
 use crate::guest_access::{catch_all_signals, exit_code_for};
 use crate::job_link::{Link, await_end, is_disconnect};
 use blixard_client::Cluster;
@@ -14,6 +11,7 @@ use blixard_client::view::{Job, JobState};
 use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::{print_error, warn};
 use blixard_command::progress::with_spinner;
+use blixard_copy::{Attributes, Staging, merge, unpack};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, one_line};
 use clap::Args;
@@ -161,7 +159,8 @@ impl Gathering {
         fs::create_dir(&tree).map_err(local(target))?;
         fetch(client, job, "results", &staging.received()).await?;
         let archive = File::open(staging.received()).map_err(local(target))?;
-        unpack(BufReader::new(archive), &tree, Attributes::OfSource).map_err(local(target))?;
+        unpack(BufReader::new(archive), &tree, Attributes::OfSource, &blixard_command::output::warn)
+            .map_err(local(target))?;
         let mut problems = Vec::new();
         let Some(exit) = &job.exit else { return Ok(problems) };
         if let Some(reason) = &exit.files_lost {

@@ -1,6 +1,6 @@
 //! Prepares a job's results for a directory that has files already, so that those neither mislead nor get lost.
 
-use crate::guest_access::staging::Staging;
+use blixard_copy::Staging;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;

@@ -113,7 +113,9 @@ fn run(helper: Helper) -> ExitCode {
             exit_code(block_on(async { passthrough::hold_at_boot().await.map_err(|error| error.to_string()) }))
         }
         Helper::RunQuery => archive::query_main(),
-        Helper::Machine { command, save: true, .. } => runner::run(&command, runner::Purpose::Template),
+        Helper::Machine { command, save: true, reader, .. } => {
+            runner::run(&command, runner::Purpose::Template { is_for_readers: reader })
+        }
         Helper::Machine { command, reader: true, .. } => runner::run(&command, runner::Purpose::Reader),
         Helper::Machine { command, .. } => runner::run(&command, runner::Purpose::Job),
         Helper::PowerOffGuests(flags) => exit_code(

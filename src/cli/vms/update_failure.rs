@@ -22,6 +22,12 @@ pub(super) async fn explain(client: &Cluster, before: &view::Vm, status: &view::
         for (other, snapshot) in status.update_snapshots.iter().filter_map(|path| path.split_once('/')) {
             message += &revert_of_other(client, &name, other, snapshot).await;
         }
+        for (other, snapshot) in status.update_first_snapshots.iter().filter_map(|path| path.split_once('/')) {
+            message += &format!(
+                "\nAn earlier update has failed too. If that has damaged {other}, and you have not reverted it since, \
+                 revert to {snapshot} instead."
+            );
+        }
     }
     Some(Failure::Vm(message))
 }

@@ -33,7 +33,7 @@ pub trait LocalJobs {
         Box::pin(std::future::pending())
     }
     /// Starts a VM in a job's sandbox that reads this many disks for `/dump`.
-    fn start_reader(&self, _disks: usize) -> BoxFuture<'_, Result<ReaderVm, Refusal>> {
+    fn start_reader(&self, _disks: usize, _may_load_template: bool) -> BoxFuture<'_, Result<ReaderVm, Refusal>> {
         Box::pin(async { Err(Refusal::fault("this node runs no VMs")) })
     }
 }

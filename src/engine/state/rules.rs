@@ -315,5 +315,7 @@ decisions! {
         records_unmounted_data,
         /// A node reports why a VM's checks fail while its health is still unknown.
         reports_early_check_failures,
+        /// `undo-recovery` asks the VM's plans for a new backup.
+        saves_after_undo,
     }
 }

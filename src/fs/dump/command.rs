@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 pub(super) fn run(open: OpenContext, version: String, arguments: Vec<String>) -> Answer {
     let started = async move {
         let found = version::find(&open, &version).await?;
-        let lease = open.server.extension::<Readers>()?.lease(&open, found)?;
+        let lease = open.server.extension::<Readers>()?.lease(&open, &found).await?;
         let output = lease.start(arguments).await?;
         Ok::<_, Refusal>(stream::try_unfold((output, lease), |(mut output, lease)| async move {
             Ok(output.next().await?.map(|data| (data, (output, lease))))

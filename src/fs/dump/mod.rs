@@ -3,8 +3,10 @@
 //! A disk is hostile input, so only a *reader* parses it: a sandboxed VM without a network, for one user and one
 //! version. It runs on the node that serves this file, and gets its disks' chunks from wherever those are.
 
+mod backups;
 mod changes;
 mod command;
+mod copy;
 mod disk;
 mod nbd;
 mod own_files;
@@ -22,7 +24,6 @@ use crate::core::answer::{self, Answer, Reading};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
-use blixard_api::dump::Version;
 use blixard_engine_state::Node;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::Refusal;
@@ -75,9 +76,11 @@ impl DumpHandle {
             Request::Snapshots(subject) => {
                 answer::later(async move { Ok(lines(&version::snapshots(&open, &subject)?)) })
             }
-            Request::Backups(subject) => {
-                answer::later(async move { Ok(lines(&version::backups(&open, &subject).await?)) })
+            Request::Backups { subject, may_be_partial } => {
+                answer::later(async move { Ok(lines(&backups::list(&open, &subject, may_be_partial).await?)) })
             }
+            Request::Resolve(name) => answer::later(async move { Ok(lines(&[version::resolve(&open, &name).await?])) }),
+            Request::Copy(copy) => answer::later(copy::run(open, copy)),
             Request::Command { version, arguments } => command::run(open, version, arguments),
             Request::Changes { from, to, path } => changes::between(&open, from, to, path),
             Request::Supply { key, layout } => {
@@ -89,7 +92,7 @@ impl DumpHandle {
     }
 }
 
-fn lines(versions: &[Version]) -> String {
+fn lines(versions: &[impl serde::Serialize]) -> String {
     versions.iter().map(|version| format!("{}\n", serde_json::json!(version))).collect()
 }
 

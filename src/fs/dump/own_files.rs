@@ -3,6 +3,7 @@
 use crate::core::handles::OpenContext;
 use blixard_fs_tree::{Caller, Handle, OpenMode, QidPath, Tree};
 use blixard_text::Refusal;
+use bytes::Bytes;
 use std::sync::Arc;
 
 const READ_BYTES: usize = 1 << 20;
@@ -14,6 +15,10 @@ pub(super) struct RequestFile(Arc<dyn Handle>);
 
 impl RequestFile {
     pub(super) fn open(open: &OpenContext, path: &str) -> Result<RequestFile, Refusal> {
+        RequestFile::open_as(open, path, OpenMode { read: true, write: true, ..OpenMode::default() })
+    }
+
+    pub(super) fn open_as(open: &OpenContext, path: &str, mode: OpenMode) -> Result<RequestFile, Refusal> {
         // A request from a witness may be forwarded once more, since none of these files leads back to `/dump`.
         let caller =
             Caller { authenticated_by: "the request to /dump", from: "dump".to_owned(), ..open.caller.clone() };
@@ -21,7 +26,6 @@ impl RequestFile {
         for name in path.split('/') {
             file = open.server.walk(&caller, file, name)?;
         }
-        let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
         Ok(RequestFile(open.server.open(&caller, file, mode)?.handle))
     }
 
@@ -29,11 +33,21 @@ impl RequestFile {
         self.0.write(0, format!("{line}\n").into()).resolve().await.map(drop)
     }
 
+    /// Returns how many bytes it has taken.
+    pub(super) async fn write(&self, data: Bytes) -> Result<usize, Refusal> {
+        self.0.write(0, data).resolve().await
+    }
+
+    /// Empty at the end.
+    pub(super) async fn read(&self) -> Result<Bytes, Refusal> {
+        self.0.read(0, READ_BYTES).resolve().await
+    }
+
     pub(super) async fn ask(&self, line: &str) -> Result<Vec<u8>, Refusal> {
         self.send(line).await?;
         let mut reply = Vec::new();
         while reply.len() <= REPLY_BYTES_MAX {
-            let part = self.0.read(0, READ_BYTES).resolve().await?;
+            let part = self.read().await?;
             if part.is_empty() {
                 return Ok(reply);
             }

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixListener;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// For the boot, and for each reply of the guest.
@@ -35,6 +35,8 @@ pub(super) struct Reader {
     pub(super) started_ms: u64,
     stage: watch::Sender<Stage>,
     usage: watch::Sender<Usage>,
+    /// Tells the requests that wait for a place when this reader becomes idle or ends.
+    freed: Arc<Notify>,
 }
 
 #[derive(Clone)]
@@ -56,6 +58,7 @@ pub(super) struct Lease(Arc<Reader>);
 impl Drop for Lease {
     fn drop(&mut self) {
         self.0.usage.send_modify(|usage| *usage = Usage { requests: usage.requests - 1, last: Instant::now() });
+        self.0.freed.notify_waiters();
     }
 }
 
@@ -108,16 +111,16 @@ impl Output {
         };
         let errors = self.reader.call(self.command.read_stderr(0)).await?;
         let reason = String::from_iter(one_line(&String::from_utf8_lossy(&errors)).chars().take(MESSAGE_CHARS_MAX));
-        let reason = if reason.is_empty() { "its reader has run out of memory".to_owned() } else { reason };
+        let reason = if reason.is_empty() { "its reader has failed".to_owned() } else { reason };
         Err(self.reader.named(&Refusal::new(code, reason)))
     }
 }
 
 impl Reader {
-    pub(super) fn new(open: OpenContext, found: Found) -> Reader {
+    pub(super) fn new(open: OpenContext, found: Found, freed: Arc<Notify>) -> Reader {
         let started_ms = open.server.now().map_or(0, |now| now.millis());
         let usage = watch::Sender::new(Usage { requests: 0, last: Instant::now() });
-        Reader { open, found, started_ms, stage: watch::Sender::new(Stage::Starting), usage }
+        Reader { open, found, started_ms, stage: watch::Sender::new(Stage::Starting), usage, freed }
     }
 
     pub(super) fn user(&self) -> &str {
@@ -142,6 +145,7 @@ impl Reader {
                 *stage = Stage::Ended(reason);
             }
         });
+        self.freed.notify_waiters();
     }
 
     fn named(&self, refusal: &Refusal) -> Refusal {
@@ -185,23 +189,36 @@ impl Reader {
 
     /// Returns when nothing of it is left.
     pub(super) async fn run(self: Arc<Self>) {
-        let ReaderVm { channel, disks, process } =
-            match self.open.server.host().start_reader(self.found.layout.disks.len()).await {
-                Ok(vm) => vm,
-                Err(reason) => return self.end(&reason),
-            };
-        let serve_disks =
-            join_all(disks.iter().enumerate().map(|(number, listener)| self.serve_disk(number, listener)));
-        let drive = async {
-            let reason = tokio::select! {
-                reason = self.serve_guest(&channel, &process) => reason,
-                reason = self.until_unused() => reason,
-            };
-            self.end(&reason);
+        self.run_vm(true).await;
+        // An upgraded QEMU may refuse the template.
+        if !self.has_ended() {
+            self.run_vm(false).await;
+        }
+    }
+
+    /// Ends the reader, unless its VM could not be loaded from a template.
+    async fn run_vm(self: &Arc<Self>, may_load_template: bool) {
+        let started = self.open.server.host().start_reader(self.found.layout.disks.len(), may_load_template).await;
+        let ReaderVm { channel, disks, process, has_template } = match started {
+            Ok(vm) => vm,
+            Err(reason) => return self.end(&reason),
+        };
+        let serve_disks = async {
+            join_all(disks.iter().enumerate().map(|(number, listener)| self.serve_disk(number, listener))).await;
+            std::future::pending().await
+        };
+        let serve_guest = async {
+            match connect(&channel, &process, has_template).await {
+                Ok(guest) => self.end(&self.serve_guest(guest).await),
+                Err(reason) if has_template => blixard_util::info!(%reason, "a reader boots instead of its template"),
+                Err(reason) => self.end(&Refusal::fault(format!("its reader has not started: {}", one_line(&reason)))),
+            }
         };
         tokio::select! {
             _reason = self.ended() => {}
-            _ = futures::future::join(serve_disks, drive) => {}
+            reason = self.until_unused() => self.end(&reason),
+            () = serve_disks => {}
+            () = serve_guest => {}
         }
         if let Err(error) = process.remove().await {
             blixard_util::warn!(%error, "cannot remove a reader; the next start of the daemon tries again");
@@ -220,19 +237,8 @@ impl Reader {
         }
     }
 
-    async fn serve_guest(self: &Arc<Self>, channel: &UnixListener, process: &ReaderProcess) -> Refusal {
-        let not_started = |reason: &str| Refusal::fault(format!("its reader has not started: {}", one_line(reason)));
-        let connect = async { GuestClient::connect(channel.accept().await.ok()?.0, false).await.ok() };
-        let guest = tokio::select! {
-            reason = process.ended() => return not_started(&reason),
-            connected = timeout(SILENCE_MAX, connect) => match connected {
-                Ok(Some(guest)) => Arc::new(guest),
-                _ => {
-                    let reason = timeout(EXIT_TIMEOUT, process.ended()).await;
-                    return not_started(reason.as_deref().unwrap_or("its guest does not answer"));
-                }
-            },
-        };
+    async fn serve_guest(self: &Arc<Self>, guest: GuestClient) -> Refusal {
+        let guest = Arc::new(guest);
         if let Err(reason) = self.mount(&guest).await {
             return reason;
         }
@@ -263,6 +269,21 @@ impl Reader {
                 _ = usage.changed() => {}
                 () = sleep_until(last + limit) => return Refusal::again("its reader has ended unused; try again"),
             }
+        }
+    }
+}
+
+/// The error says why the guest has not started.
+async fn connect(channel: &UnixListener, process: &ReaderProcess, resumes: bool) -> Result<GuestClient, String> {
+    let connecting = async { GuestClient::connect(channel.accept().await.ok()?.0, resumes).await.ok() };
+    let connected = tokio::select! {
+        reason = process.ended() => return Err(reason),
+        connected = timeout(SILENCE_MAX, connecting) => connected,
+    };
+    match connected {
+        Ok(Some(guest)) => Ok(guest),
+        _ => {
+            Err(timeout(EXIT_TIMEOUT, process.ended()).await.unwrap_or_else(|_| "its guest does not answer".to_owned()))
         }
     }
 }

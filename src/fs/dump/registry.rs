@@ -17,48 +17,74 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use tokio::sync::mpsc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// The scheduler does not account for readers, so their memory comes out of the host's reserve. A comparison takes two.
 const PER_USER_MAX: usize = 3;
 const PER_NODE_MAX: usize = 6;
+/// A reader that has been idle for less is between two requests of one program, and keeps its place.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// How long a request waits for a place.
+const WAIT_MAX: Duration = Duration::from_secs(600);
 const COLUMNS: [&str; 5] = ["version", "user", "node", "state", "started"];
 
 pub(crate) struct Readers {
     all: Mutex<Vec<Arc<Reader>>>,
     to_start: mpsc::Sender<Arc<Reader>>,
     queue: tokio::sync::Mutex<mpsc::Receiver<Arc<Reader>>>,
+    freed: Arc<Notify>,
+}
+
+/// Why a new reader has no place now.
+struct Shortage {
+    refusal: Refusal,
+    /// When an idle reader can make room.
+    ends: Option<Instant>,
 }
 
 impl Readers {
     pub(crate) fn new() -> Readers {
         let (to_start, queue) = mpsc::channel(PER_NODE_MAX);
-        Readers { all: Mutex::default(), to_start, queue: queue.into() }
+        Readers { all: Mutex::default(), to_start, queue: queue.into(), freed: Arc::default() }
     }
 
-    /// The user's reader of this version. A new one takes the place of an idle one at a limit.
-    pub(super) fn lease(&self, open: &OpenContext, found: Found) -> Result<Lease, Refusal> {
+    /// The user's reader of this version. At a limit, a new one waits until it can take the place of an idle one.
+    pub(super) async fn lease(&self, open: &OpenContext, found: &Found) -> Result<Lease, Refusal> {
+        let deadline = Instant::now() + WAIT_MAX;
+        loop {
+            let freed = self.freed.notified();
+            match self.try_lease(open, found) {
+                Ok(lease) => return Ok(lease),
+                Err(shortage) if Instant::now() >= deadline => return Err(shortage.refusal),
+                Err(shortage) => drop(timeout_at(shortage.ends.unwrap_or(deadline), freed).await),
+            }
+        }
+    }
+
+    fn try_lease(&self, open: &OpenContext, found: &Found) -> Result<Lease, Shortage> {
         let user = &open.caller.user;
         let mut all = self.all.lock();
         all.retain(|reader| !reader.has_ended());
-        if let Some(reader) = all.iter().find(|reader| reader.user() == user && reader.found == found) {
+        if let Some(reader) = all.iter().find(|reader| reader.user() == user && reader.found == *found) {
             return Ok(Lease::new(reader));
         }
         let own = Vec::from_iter(all.iter().filter(|reader| reader.user() == user).cloned());
         if own.len() >= PER_USER_MAX {
             let message = format!("over quota: you are reading {PER_USER_MAX} versions already; wait for one of them");
-            end_oldest_idle(&own).ok_or_else(|| Refusal::new(Code::OverQuota, message))?;
+            end_oldest_idle(&own).map_err(|ends| Shortage { refusal: Refusal::new(Code::OverQuota, message), ends })?;
         } else if all.len() >= PER_NODE_MAX {
             let message = format!("no capacity: {PER_NODE_MAX} versions are being read on this node; try again");
-            end_oldest_idle(&all).ok_or_else(|| Refusal::no_space(message))?;
+            end_oldest_idle(&all).map_err(|ends| Shortage { refusal: Refusal::no_space(message), ends })?;
         }
-        let reader = Arc::new(Reader::new(open.clone(), found));
+        let reader = Arc::new(Reader::new(open.clone(), found.clone(), self.freed.clone()));
         let lease = Lease::new(&reader);
-        self.to_start
-            .try_send(reader.clone())
-            .map_err(|_| Refusal::again("this node cannot start a reader now; try again"))?;
-        all.push(reader);
+        all.push(reader.clone());
+        if self.to_start.try_send(reader.clone()).is_err() {
+            reader.end(&Refusal::again("this node cannot start a reader now; try again"));
+        }
         Ok(lease)
     }
 
@@ -69,11 +95,15 @@ impl Readers {
     }
 }
 
-fn end_oldest_idle(readers: &[Arc<Reader>]) -> Option<()> {
+/// The error has the time from which one can be ended, unless all have requests.
+fn end_oldest_idle(readers: &[Arc<Reader>]) -> Result<(), Option<Instant>> {
     let idle = readers.iter().filter_map(|reader| Some((reader.idle_since()?, reader)));
-    let (_, oldest) = idle.min_by_key(|(since, _)| *since)?;
+    let Some((since, oldest)) = idle.min_by_key(|(since, _)| *since) else { return Err(None) };
+    if since.elapsed() < PAUSE_MAX {
+        return Err(Some(since + PAUSE_MAX));
+    }
     oldest.end(&Refusal::again("its reader has made room for another; try again"));
-    Some(())
+    Ok(())
 }
 
 impl Extension for Readers {

@@ -1,13 +1,12 @@
 //! Finds the snapshot, backup or volume that a request names, if the user may read it.
 
-use super::own_files::RequestFile;
+use super::backups::{self, Choice};
 use super::supply::Supplies;
 use crate::core::handles::OpenContext;
-use blixard_api::dump::{Backup, Disk, LATEST, Layout, SUPPLIED_PREFIX, VOLUME_PREFIX, Version};
+use blixard_api::dump::{Disk, Layout, SUPPLIED_PREFIX, VOLUME_PREFIX, Version};
 use blixard_engine_state::{AccessTarget, NamedVolume, Permission, Snapshot, SnapshotPhase, State, Vm, VmId};
 use blixard_text::attrs::shown;
 use blixard_text::{Message, Refusal, message};
-use std::collections::BTreeMap;
 
 /// The one entry that `snapshots=` has for a detached volume.
 const CURRENT: &str = "current";
@@ -46,7 +45,9 @@ pub(super) async fn find(open: &OpenContext, text: &str) -> Result<Found, Refusa
     }
     let (first, rest) = split(text);
     if first.contains('@') {
-        return find_backup(open, first, rest).await;
+        let Choice { backup, plan, .. } = backups::choose(open, first, rest).await?;
+        let origin = Origin::Backup { plan, name: backup.name.clone() };
+        return Ok(Found { name: backup.name, origin, layout: backup.layout });
     }
     let state = open.server.state();
     let user = &open.caller.user;
@@ -78,11 +79,16 @@ fn split(text: &str) -> (&str, Option<&str>) {
     text.split_once('/').map_or((text, None), |(first, rest)| (first, Some(rest)))
 }
 
-fn readable_vm<'s>(state: &'s State, user: &str, name: &str) -> Result<&'s Vm, Refusal> {
+pub(super) fn vm_named<'s>(state: &'s State, name: &str) -> Result<&'s Vm, Refusal> {
     let Some(vm) = name.parse().map_or_else(|_| state.vms.named(name), |id| state.vms.get(VmId(id))) else {
         let list = Message::read("vms/list");
         return Err(Refusal::not_found(message!(format!("vm '{}' was not found: see ", shown(name)), list)));
     };
+    Ok(vm)
+}
+
+fn readable_vm<'s>(state: &'s State, user: &str, name: &str) -> Result<&'s Vm, Refusal> {
+    let vm = vm_named(state, name)?;
     if !state.may(user, AccessTarget::Vm(vm.id), Permission::Control) {
         return Err(Refusal::denied(format!(
             "no permission to read the disks of vm {name}: it belongs to '{}'",
@@ -126,57 +132,21 @@ fn of_snapshot(state: &State, vm: &Vm, snapshot: &Snapshot) -> Found {
     Found { name: format!("{}/{}", vm.label(), snapshot.name), origin, layout }
 }
 
-fn plan_names(open: &OpenContext) -> Vec<String> {
-    open.server.state().plans.iter().map(|plan| plan.name.to_string()).collect()
-}
-
-async fn ask_plan<T: serde::de::DeserializeOwned>(
-    open: &OpenContext,
-    plan: &str,
-    line: &str,
-) -> Result<Vec<T>, Refusal> {
-    let asked = async {
-        let reply = RequestFile::open(open, &format!("backups/{plan}/chunks"))?.ask(line).await?;
-        let values = serde_json::Deserializer::from_slice(&reply).into_iter().collect::<Result<_, _>>();
-        values.map_err(|error| Refusal::fault(format!("its reply cannot be parsed: {error}")))
-    };
-    let named = |refusal: Refusal| Refusal::new(refusal.code, message!("plan '{plan}': ", refusal.to_message()));
-    asked.await.map_err(named)
-}
-
-async fn find_backup(open: &OpenContext, name: &str, plan: Option<&str>) -> Result<Found, Refusal> {
-    let plans = plan.map_or_else(|| plan_names(open), |plan| vec![plan.to_owned()]);
-    let mut found: Vec<(Backup, &String)> = Vec::new();
-    let mut failure = None;
-    for plan in &plans {
-        match ask_plan(open, plan, &format!("backup {name}")).await {
-            Ok(backups) => found.extend(backups.into_iter().map(|backup| (backup, plan))),
-            Err(refusal) => failure = Some(refusal),
-        }
+/// The name by which later requests get the same data, or fail.
+pub(super) async fn resolve(open: &OpenContext, text: &str) -> Result<Version, Refusal> {
+    let (first, rest) = split(text);
+    if first.contains('@') {
+        let Choice { backup, plan, warnings } = backups::choose(open, first, rest).await?;
+        let time = backup.name.rsplit('@').next().unwrap_or_default();
+        let version = format!("{}/{plan}", backup.name);
+        return Ok(Version { name: time.to_owned(), version, created_ms: backup.created_ms, warnings });
     }
-    let is_latest = name.split_once('@').is_some_and(|(_, time)| time == LATEST);
-    found.sort_by_key(|(backup, _)| backup.rank);
-    let (backup, plan) = match (found.pop(), failure) {
-        (None, Some(refusal)) => return Err(refusal),
-        (None, None) => {
-            return Err(Refusal::not_found(format!(
-                "the backup '{name}' was not found in {}; 'blixard backup list' lists them, and \
-                 --from names a directory of backups",
-                if plans.is_empty() { "this cluster, which has no plan" } else { "your plans" }
-            )));
-        }
-        // The plan that has failed may have the one that is meant.
-        (Some((backup, plan)), Some(refusal)) if backup.name != name => {
-            let advice = format!("; {name}/{plan} takes that of plan '{plan}'");
-            return Err(Refusal::new(refusal.code, message!(refusal.to_message(), advice)));
-        }
-        (Some(newest), _) => newest,
+    let Origin::Chunks { id, .. } = find(open, text).await?.origin else {
+        return Err(Refusal::invalid("invalid version: a supplied one has only one name"));
     };
-    if !is_latest && let Some((other, _)) = found.iter().find(|(other, _)| other.name != backup.name) {
-        return Err(Refusal::invalid(format!("invalid time: both {} and {} match it", other.name, backup.name)));
-    }
-    let origin = Origin::Backup { plan: plan.clone(), name: backup.name.clone() };
-    Ok(Found { name: backup.name, origin, layout: backup.layout })
+    let own = snapshots(open, first)?.into_iter().find(|version| version.version.ends_with(&format!("/{id}")));
+    // The snapshot of a running backup is in no list.
+    Ok(own.unwrap_or(Version { name: text.to_owned(), version: text.to_owned(), created_ms: 0, warnings: Vec::new() }))
 }
 
 /// Oldest first.
@@ -185,7 +155,8 @@ pub(super) fn snapshots(open: &OpenContext, subject: &str) -> Result<Vec<Version
     if let Some(name) = subject.strip_prefix(VOLUME_PREFIX) {
         let volume = readable_volume(&state, &open.caller.user, name)?;
         let version = format!("{subject}/{}", volume.changed_seq);
-        let current = Version { name: CURRENT.to_owned(), version, created_ms: volume.changed.millis() };
+        let current =
+            Version { name: CURRENT.to_owned(), version, created_ms: volume.changed.millis(), warnings: Vec::new() };
         return Ok(Vec::from_iter(volume.check_detached().is_ok().then_some(current)));
     }
     let vm = readable_vm(&state, &open.caller.user, subject)?;
@@ -193,20 +164,13 @@ pub(super) fn snapshots(open: &OpenContext, subject: &str) -> Result<Vec<Version
     for snapshot in &vm.volume.snapshots {
         if snapshot.phase == SnapshotPhase::Ready && !snapshot.is_temporary {
             let version = format!("{}/{}/{}", vm.id, snapshot.name, snapshot.id);
-            versions.push(Version { name: snapshot.name.to_string(), version, created_ms: snapshot.created.millis() });
+            versions.push(Version {
+                name: snapshot.name.to_string(),
+                version,
+                created_ms: snapshot.created.millis(),
+                warnings: Vec::new(),
+            });
         }
     }
     Ok(versions)
-}
-
-/// Oldest first. It fails if any plan does, so that no backup is missed.
-pub(super) async fn backups(open: &OpenContext, subject: &str) -> Result<Vec<Version>, Refusal> {
-    // Plans may share a directory.
-    let mut by_time = BTreeMap::new();
-    for plan in plan_names(open) {
-        for found in ask_plan::<Version>(open, &plan, &format!("versions {subject}")).await? {
-            by_time.insert(found.name.clone(), Version { version: format!("{}/{plan}", found.version), ..found });
-        }
-    }
-    Ok(by_time.into_values().collect())
 }

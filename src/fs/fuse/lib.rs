@@ -20,6 +20,7 @@ mod operations;
 mod page_cache;
 mod poll;
 mod program;
+mod read_only;
 mod reply;
 mod seekable;
 mod short_stream;
@@ -33,12 +34,15 @@ mod writers;
 pub use lazy_zeros::LazyZeros;
 pub use local::LocalTree;
 pub use mountable::{Attributes, LookupEntry, Mountable, PAGE_BYTES, ROOT_INODE, ReaddirBuffer, StatFs};
+pub use read_only::ReadOnlyTree;
 
 use blixard_util::task::TaskKind;
 use blocked::BlockedRequests;
-use fuser::{Config, MountOption, Session, SessionACL};
+use fuser::{Config, Filesystem, MountOption, Session, SessionACL};
 use operations::FuseFrontend;
 use page_cache::PageCache;
+use read_only::ReadOnlyFrontend;
+use reply::Responder;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -118,6 +122,29 @@ impl FuseMount {
         path: &Path,
         options: FuseOptions,
     ) -> Result<FuseMount, FuseError> {
+        let blocked = Arc::new(BlockedRequests::default());
+        let cache = Arc::new(PageCache::new(runtime.clone()));
+        let write_bytes_max = options.write_bytes_max.max(PAGE_BYTES);
+        let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), cache.clone(), write_bytes_max);
+        FuseMount::start(frontend, path, &session_config(options.all_users), blocked, |kernel| cache.connect(kernel))
+    }
+
+    /// Mounts a file system for this user alone.
+    pub fn mount_read_only(tree: Arc<dyn ReadOnlyTree>, runtime: Runtime, path: &Path) -> Result<FuseMount, FuseError> {
+        let blocked = Arc::new(BlockedRequests::default());
+        let responder = Responder { mounted: None, runtime, blocked: blocked.clone() };
+        let mut config = session_config(false);
+        config.mount_options.push(MountOption::RO);
+        FuseMount::start(ReadOnlyFrontend { tree, responder }, path, &config, blocked, drop)
+    }
+
+    fn start(
+        frontend: impl Filesystem,
+        path: &Path,
+        config: &Config,
+        blocked: Arc<BlockedRequests>,
+        on_connection: impl FnOnce(fuser::Notifier),
+    ) -> Result<FuseMount, FuseError> {
         // Root mounts without fusermount3, which most guests lack.
         if rustix::process::geteuid().is_root() {
             mountpoint::check_device()?
@@ -126,13 +153,9 @@ impl FuseMount {
         }
         mountpoint::prepare(path)?;
         let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
-        let blocked = Arc::new(BlockedRequests::default());
-        let cache = Arc::new(PageCache::new(runtime.clone()));
-        let write_bytes_max = options.write_bytes_max.max(PAGE_BYTES);
-        let frontend = FuseFrontend::new(mounted, runtime, blocked.clone(), cache.clone(), write_bytes_max);
-        let session = Session::new(frontend, &path, &session_config(options));
+        let session = Session::new(frontend, &path, config);
         let session = session.map_err(|error| FuseError::Mount { path: path.clone(), error })?;
-        cache.connect(session.notifier());
+        on_connection(session.notifier());
         let session_ended = CancellationToken::new();
         let on_exit = session_ended.clone().drop_guard();
         let serve = move || {
@@ -161,7 +184,7 @@ impl FuseMount {
     }
 }
 
-fn session_config(options: FuseOptions) -> Config {
+fn session_config(all_users: bool) -> Config {
     let mut config = Config::default();
     config.n_threads = Some(THREADS);
     config.mount_options = vec![
@@ -171,7 +194,7 @@ fn session_config(options: FuseOptions) -> Config {
         MountOption::NoSuid,
         MountOption::NoDev,
     ];
-    if options.all_users && rustix::process::geteuid().is_root() {
+    if all_users && rustix::process::geteuid().is_root() {
         config.acl = SessionACL::All;
     }
     config

@@ -67,7 +67,7 @@ impl FuseFrontend {
         cache: Arc<PageCache>,
         write_bytes_max: u32,
     ) -> FuseFrontend {
-        let responder = Responder { mounted: mounted.clone(), runtime, blocked };
+        let responder = Responder { mounted: Some(mounted.clone()), runtime, blocked };
         FuseFrontend {
             mounted,
             responder,

@@ -93,7 +93,8 @@ pub(super) fn uid(request: &Request) -> u32 {
 
 /// Turns the results of tree operations into replies.
 pub(super) struct Responder {
-    pub(super) mounted: Arc<dyn Mountable>,
+    /// The tree that records errors, if it has an `err`.
+    pub(super) mounted: Option<Arc<dyn Mountable>>,
     pub(super) runtime: Runtime,
     pub(super) blocked: Arc<BlockedRequests>,
 }
@@ -123,7 +124,9 @@ impl Responder {
                 let refusal = Refusal::again(format!(
                     "busy: you already have {held} blocked requests; the remaining slots are reserved for other users"
                 ));
-                self.mounted.record_error(uid, &refusal);
+                if let Some(mounted) = &self.mounted {
+                    mounted.record_error(uid, &refusal);
+                }
                 return finish(Err(refusal.code));
             }
         };

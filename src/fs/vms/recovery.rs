@@ -8,6 +8,7 @@ use blixard_text::{duration, kv::KeyValues, time::rfc3339};
 
 /// Leaves out the kept volumes, which change without the VM.
 pub(crate) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
+    view.lineage = vm.recovery.lineage();
     let Some(record) = &vm.recovery.record else { return };
     let wall = state.clocks.wall();
     view.recovery_from = Some(record.node_name.to_string());

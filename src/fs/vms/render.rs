@@ -89,6 +89,7 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("update-error", view.update_error.as_ref())
         .optional_line("update-fallback", view.update_fallback.as_ref())
         .optional_line("update-snapshots", blixard_text::comma_list::print_any(&view.update_snapshots))
+        .optional_line("update-first-snapshots", blixard_text::comma_list::print_any(&view.update_first_snapshots))
         .optional_line("rollback-to", view.rollback_to.as_ref())
         .optional_line("operations", word_list(&view.operations))
         .optional_line("why", view.why.as_ref())

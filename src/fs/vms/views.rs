@@ -125,6 +125,10 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
         for (other, snapshot) in update::predecessors::taken_with(state, vm, way_back.snapshot.id) {
             view.update_snapshots.push(format!("{}/{}", other.label(), snapshot.name));
         }
+        for (other, snapshot) in update::predecessors::taken_before_failures(state, vm) {
+            let path = format!("{}/{}", other.label(), snapshot.name);
+            view.update_first_snapshots.extend((!view.update_snapshots.contains(&path)).then_some(path));
+        }
     }
     if let Some(write) = operations.disk_write() {
         view.disk_write = Some(keyword(write.status));

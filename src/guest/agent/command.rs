@@ -5,9 +5,9 @@ use super::container;
 use super::offload::PipeEnd;
 use super::oom;
 use super::output_buffer::{COLLECTOR, GuestOutputBuffer};
-use super::session::Session;
-use crate::connection;
+use super::session::{PIPE_BYTES, Session};
 use crate::input::{Input, InputEnd, input_closed};
+use crate::{connection, reader};
 use blixard_guest::container::ContainerConfig;
 use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason, GuestUsage};
 use blixard_guest::session::{SessionSpec, WindowSize};
@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use wait4::{ResUse, Wait4};
 
 static CONNECTION: TaskKind = TaskKind::new("guest-connection");
+static READER: TaskKind = TaskKind::new("reader-command");
 static REAPER: TaskKind = TaskKind::new("command-reaper");
 
 /// The default environment, which a command can override.
@@ -141,6 +142,8 @@ enum GuestCommandKind {
     Session(Session),
     /// A TCP connection, which has no process.
     Connection { closed: CancellationToken },
+    /// A command of a reader, which runs on a thread.
+    Reader { closed: CancellationToken },
 }
 
 impl GuestCommand {
@@ -207,6 +210,40 @@ impl GuestCommand {
         Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Connection { closed }, ended })
     }
 
+    pub(super) fn start_in_reader(spec: &SessionSpec) -> io::Result<GuestCommand> {
+        let outputs = <[Arc<GuestOutputBuffer>; 2]>::default();
+        let (sender, receiver) = pipe::pipe()?;
+        let _only_slower = rustix::pipe::fcntl_setpipe_size(&receiver, PIPE_BYTES);
+        let pipe = std::fs::File::from(sender.into_blocking_fd()?);
+        let command = Vec::from_iter(spec.argv.iter().skip(1).cloned());
+        let (result_sender, result) = tokio::sync::oneshot::channel();
+        READER.thread(move || result_sender.send(reader::run(&command, pipe)).is_ok())?;
+
+        let (exit_sender, ended) = watch::channel(None);
+        let closed = CancellationToken::new();
+        let ([output, errors], abandoned) = (outputs.clone(), closed.clone());
+        let collector = COLLECTOR.spawn(async move {
+            // Closing the pipe ends the thread at its next write.
+            let pipe = PipeEnd::new(receiver, false);
+            let collected = abandoned.run_until_cancelled(output.fill_from(&pipe, CancellationToken::new())).await;
+            drop(pipe);
+            let status = match (result.await, collected) {
+                (Ok(Ok(())), Some(Ok(()))) => 0,
+                (Ok(Err(error)), _) => {
+                    errors.append(error.to_string().as_str().into());
+                    error.status()
+                }
+                _ => 1,
+            };
+            output.finish();
+            errors.finish();
+            exit_sender.send_replace(Some(GuestExitReason::Code(status).into()));
+        });
+        collector.detach();
+        let input = Arc::new(Input::new(None).into());
+        Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Reader { closed }, ended })
+    }
+
     /// The first process of a session, while it runs.
     pub(super) fn leader(&self) -> Option<i32> {
         match &self.kind {
@@ -246,7 +283,7 @@ impl GuestCommand {
     pub(super) fn signal(&self, signal: Signal) {
         match (&self.kind, rustix::process::Signal::from_named_raw(signal as i32)) {
             (GuestCommandKind::Job { processes, .. }, _) if self.ended.borrow().is_none() => processes.signal(signal),
-            (GuestCommandKind::Connection { closed }, _) => closed.cancel(),
+            (GuestCommandKind::Connection { closed } | GuestCommandKind::Reader { closed }, _) => closed.cancel(),
             (GuestCommandKind::Session(session), Some(signal)) => session.signal(signal),
             _ => {}
         }

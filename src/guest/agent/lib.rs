@@ -54,7 +54,6 @@ pub fn run() -> ExitCode {
     if let Some(code) = leader::run_if_requested()
         .or_else(service::run_if_requested)
         .or_else(container::run_if_requested)
-        .or_else(reader::run_if_requested)
         .or_else(account::run_if_requested)
     {
         return code;

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 /// Root's search path after a login.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin";
 /// Two messages, so that the command works on one while the host sends or fetches the other.
-const PIPE_BYTES: usize = 256 << 10;
+pub(super) const PIPE_BYTES: usize = 256 << 10;
 /// The size of one read of discarded output, in bytes.
 const DISCARD_BYTES: usize = 4096;
 

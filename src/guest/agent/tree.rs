@@ -142,8 +142,13 @@ impl GuestTree {
         if spec.is_service && spec.argv == [SHARE_SERVICE] {
             offload::enable();
         }
-        let command =
-            if spec.is_connection() { GuestCommand::connect(&spec) } else { GuestCommand::start_session(&spec, share) };
+        let command = if spec.is_connection() {
+            GuestCommand::connect(&spec)
+        } else if spec.is_for_reader() {
+            GuestCommand::start_in_reader(&spec)
+        } else {
+            GuestCommand::start_session(&spec, share)
+        };
         let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
         self.insert(number, command.map_err(failed)?);
         Ok(number)

@@ -42,6 +42,8 @@ pub static LOSSES: &[Loss] = &[
         "`rollback` returns to earlier data and settings"),
     loss("rollback-skips-volume", updates::volumes_with_newer_data,
         "`rollback` cannot revert a mounted volume, because that was detached meanwhile"),
+    loss("update-undoes-rollback", updates::undone_rollback,
+        "`update` or `up` returns to the image that the VM's last `rollback` has left"),
     notice("rollback-keeps-others", updates::data_of_other_vms,
         "`rollback` does not revert the VMs of which the update took snapshots too"),
     notice("rollback-repeated", updates::repeated_rollback,

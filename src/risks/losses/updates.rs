@@ -7,7 +7,7 @@ use blixard_engine_state::operation::update::{fallback, predecessors};
 use blixard_engine_state::vm::device::Plugged;
 use blixard_engine_state::vm::next_start_with_secrets;
 use blixard_engine_state::vm::version;
-use blixard_engine_state::{AccessTarget, HealthState, Snapshot, Vm, VmSpec, VmVerb};
+use blixard_engine_state::{AccessTarget, HealthState, Snapshot, SnapshotOrigin, Vm, VmSpec, VmVerb};
 
 /// The update's restart has begun by the end of the entry, so only the VM as it was shows what is pending.
 pub(super) fn applied_settings(write: &Write<'_>) -> Vec<Warning> {
@@ -120,11 +120,35 @@ pub(super) fn data_of_other_vms(write: &Write<'_>) -> Vec<Warning> {
 pub(super) fn repeated_rollback(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, VmVerb::Rollback)) = write.vm_verb() else { return Vec::new() };
     let Some(way_back) = version::way_back(vm).filter(|way_back| way_back.is_taken) else { return Vec::new() };
-    vec![Warning::without_remedy(format!(
-        "{} has returned to snapshot {} already, so nothing changes",
-        vm.label(),
-        way_back.snapshot.name
-    ))]
+    let (name, current) = (vm.label(), way_back.snapshot);
+    let cause = format!("{name} has returned to snapshot {} already, so nothing changes", current.name);
+    let earlier = vm.volume.snapshots.iter().take_while(|snapshot| snapshot.id != current.id);
+    match earlier.filter(|snapshot| snapshot.has_good_version).last() {
+        Some(earlier) => {
+            let remedy = format!("'blixard snapshot revert {name} {} --with-image' goes further back", earlier.name);
+            vec![Warning::new(cause, remedy)]
+        }
+        None => vec![Warning::without_remedy(cause)],
+    }
+}
+
+/// A spec file names the newest version of an image, also after a rollback from that version.
+pub(super) fn undone_rollback(write: &Write<'_>) -> Vec<Warning> {
+    let (Some((old, VmVerb::Update { .. })), Some((new, _))) = (write.vm_verb(), write.applied_vm_verb()) else {
+        return Vec::new();
+    };
+    let is_of_update = |one: &&Snapshot| matches!(one.origin, SnapshotOrigin::Update | SnapshotOrigin::Rollback);
+    let (Some(update), Some(last)) = (new.operations.update(), old.volume.snapshots.iter().rfind(is_of_update)) else {
+        return Vec::new();
+    };
+    let is_left_version = last.origin == SnapshotOrigin::Rollback && last.image() == Some(&update.image);
+    if !is_left_version || update.image == old.spec.image || texts::is_updating(old) {
+        return Vec::new();
+    }
+    vec![Warning::new(
+        format!("this updates {} to image {} again, which its last rollback has left", old.label(), update.image),
+        format!("to stay with the earlier version, give it image={} in its spec file", old.spec.image),
+    )]
 }
 
 pub(super) fn revert_without_settings(write: &Write<'_>) -> Vec<Warning> {

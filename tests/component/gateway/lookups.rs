@@ -23,7 +23,7 @@ async fn the_vms_in_its_rules_resolve_until_the_next_daemon_takes_the_port() {
     let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let (tcp_port, udp_port) = (tcp.local_addr().unwrap(), udp.local_addr().unwrap());
     let policy = Policy { vm_addresses: [("db".to_owned(), DATABASE.into())].into(), ..Policy::default() };
-    let order = Order::Serve { guest: "vms/1".to_owned(), policy };
+    let order = Order::Serve { guest: "vms/1".to_owned(), policy: Box::new(policy) };
     daemon.link.call::<()>(&order, &[tcp.as_fd(), udp.as_fd()]).await.unwrap();
     drop((tcp, udp));
     daemon.end().await;

@@ -65,7 +65,7 @@ impl Cluster {
                 self.clear_cache();
                 let mut stat = resolve(self.server.exact_stat(&caller, entry.qid_path)).await.unwrap();
                 // These have no record of their last change, so their time is that of an open.
-                if ["/denied", "/members", "/why"].iter().any(|name| path.ends_with(name)) {
+                if stat.kind == FileKind::Stream || ["/members", "/why"].iter().any(|name| path.ends_with(name)) {
                     stat.mtime_ms = 0;
                 }
                 self.clear_cache();

@@ -16,10 +16,11 @@ $ kill $!; wait $!
 # After a name has passed to another VM, its backups are those of that VM. A backup's whole name still selects it.
 $ dir=$SCRATCH/backups; blixard plan create often dir=$dir >/dev/null 2>&1; blixard plan run often >/dev/null; first=$(ls $dir/manifests | grep ^web@)
 $ blixard rename web shop >/dev/null; up one web disk=200M 2>/dev/null; blixard plan run often >/dev/null; count() { { echo backups=$1 >&0; wc -l; } <>dump; }
+blixard: warning: shop needs a restart for mount=next:/data
 $ count web; count shop; blixard cp $first:/later -; blixard cp --from $dir shop:/later -
 1
 2
 later
 blixard: invalid arguments: --from copies from backups...
 [exit 1]
-$ blixard plan delete often; clean_up
+$ blixard plan delete often 2>/dev/null; clean_up

@@ -21,4 +21,4 @@ $ check() { if wait $1; then whole=$((whole + 1)); [ "$(md5sum <$SCRATCH/got)" =
 $ expect() { { blixard cp --from $dir $1:/own/big -; blixard cp --from $dir $1:/data/big -; } >$SCRATCH/${sums[$1]%% *}; [ "$(md5sum <$SCRATCH/${sums[$1]%% *})" = "${sums[$1]}" ]; }
 $ add; expect $(ls $dir/manifests | tail -1); whole=0; blixard set web node= 2>/dev/null
 $ for kind in 0 1 2 3 4 5 $((RANDOM % 6)) $((RANDOM % 6)); do turn; expect $(ls $dir/manifests | tail -1); ln -sf ${sums[$version]%% *} $SCRATCH/expected; read_version $version & reader=$!; sleep $((RANDOM % 3)).$((RANDOM % 10)); fault $kind; check $reader; settle; done; [ $whole -gt 0 ]
-$ blixard plan delete often; clean_up
+$ blixard plan delete often 2>/dev/null; clean_up

@@ -12,10 +12,11 @@ old
 same
 $ as ann cp web/monday:/version web/monday:/data web/monday:/etc/app.conf $here; cat $here/app.conf
 blixard: web/monday: /version: no such file or directory
-blixard: web/monday:/data is a directory; use -r and a local name
+blixard: web/monday:/data is a directory; use -r
 port=80
 [exit 1 0]
 $ as ann changes web/monday web@latest
+blixard: web@latest is web@2...Z
 added    /data/site/added
 removed  /data/site/gone
 modified /data/site/page
@@ -51,7 +52,9 @@ blixard: the backup 'web@latest' was not found in your plans...
 # A reader holds up no removal. Backups outlast their VM, also in a directory of the client.
 $ blixard snapshot delete web monday >/dev/null; fails as ann cp web/monday:/etc/app.conf - 2>/dev/null; clean_up
 $ as ann cp web@latest:/data/site/page -; as bob cp --from $SCRATCH/backups volume_data@latest:/site/big - | md5sum | grep -cxF -- "$sum"
+blixard: web@latest is web@2...Z
 new
+blixard: volume_data@latest is volume_data@2...Z
 1
 $ blixard plan delete nightly; lab stop alpha; lab qemu alpha; echo "[$REPLY]"; lab start alpha; eventually has_no_leaks
 []

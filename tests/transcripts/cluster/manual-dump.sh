@@ -4,12 +4,17 @@ $ guest web 'echo port=80 >/etc/app.conf; mkdir -p /srv/site /data/site; echo he
 $ guest web 'cd /data/site; echo old >page; touch gone'; blixard snapshot create web monday >/dev/null
 $ guest web 'cd /data/site; echo new >page; rm gone; touch added; echo port=81 >/etc/app.conf'
 $ mkdir $HOME; blixard plan create nightly dir=$HOME/backups 2>/dev/null; blixard plan run nightly >/dev/null
-$ follow backups/dump.md#get-a-file-back; cat $HOME/app.conf $HOME/site/index $SCRATCH/output
+$ guest web 'rm -r /srv/site'; follow backups/dump.md#put-files-back; guest web 'cat /srv/site/index'
+hello
+$ follow backups/dump.md#get-a-file-back; cat $HOME/app.conf $HOME/site/index $SCRATCH/output; tar -xOf $HOME/site.tar ./index
 port=80
 hello
+blixard: web@latest is web@2...Z
+blixard: web@latest is web@2...Z
 port=81
+hello
 $ follow backups/dump.md#see-what-has-changed
-$ documented backups/dump.md#see-what-has-changed | sed -n 's/^    \([a-z]\)/\1/p' | diff - $SCRATCH/output
+$ documented backups/dump.md#see-what-has-changed | sed -n '/^    blixard:/d; s/^    \([a-z]\)/\1/p' | diff - <(grep -v ^blixard: $SCRATCH/output)
 $ follow backups/dump.md#through-the-tree; cat $SCRATCH/output
 port=80
 

@@ -23,22 +23,24 @@ beta
 data-kept2 db-root-kept2
 yes
 early
-$ ctl db start; stamps db; value vms/db would-lose; value . health-reason
+
+# The plan saves the disks that are back without a run, so a restore does not take the history that was rejected.
+$ saved() { eventually has vms/db would-lose nothing; cat vms/db/wait >/dev/null; }; saved; blixard cat backups/often/list | grep -c '^db@'
+2
+$ ctl db start; stamps db
 : unsaved
 data: data unsaved
-everything
-db would lose more than its max-loss=
 $ blixard plan run often; value . health; blixard restore-vm --plan often --list | grep -c '^db@'
 blixard: warning: a run of plan often also prunes...
 healthy
 1
 
 # It can return to what it wrote in between, and back again, where its snapshot still has both disks.
-$ blixard kill db >/dev/null; blixard vm undo-recovery db kept=data-kept2; ctl db start; stamps db
+$ blixard kill db >/dev/null; blixard vm undo-recovery db kept=data-kept2; saved; ctl db start; stamps db
 : recovered
 data: data recovered
 $ blixard kill db >/dev/null; eventually has volumes/db-root-kept state ready; blixard vm undo-recovery db kept=data-kept
-$ cat vms/db/wait >/dev/null; ctl db 'revert name=early'; ctl db start; stamps db
+$ saved; ctl db 'revert name=early'; ctl db start; stamps db
 blixard: warning: this also reverts the volume data...
 : early
 data: data early

@@ -9,6 +9,7 @@ one
 $ up; ask; lost_rows
 update vm web: image shop... -> shop
 web updated
+blixard: warning: this updates web to image shop again, which its last rollback has left...
 two
 
 # A new setting. A person is asked before the rollback.

@@ -25,6 +25,12 @@ export function SavedBackups({ plan, vm }) {
       ?? volumeRows?.find(({ name }) => backup.original === `volumes/${name}`);
     openDialog(RestoreDialog, { backup, original: original && mayControl(original) ? original : undefined });
   };
+  /** @param {Fields} backup */
+  const browse = (backup) => {
+    const original = vmRows?.find(({ id }) => backup.original === `vms/${id}`);
+    const title = `Backup of ${backup.name}, ${dateTime(backup.time)}`;
+    return browseButton({ version: `${backup.backup}/${backup.plan}`, title, vm: original?.name || original?.id });
+  };
   /** @type {Column[]} */
   const columns = [
     { key: "name", title: "Backup of", cell: ({ name }) => el("strong", name) },
@@ -33,7 +39,7 @@ export function SavedBackups({ plan, vm }) {
     { key: "plan", title: "Plan", isOptional: true, cell: (backup) => link(`backups/${backup.plan}`, backup.plan) },
     sizeColumn("disk", "Disk"),
     actionsColumn((backup) => mayCreate("vms") && [
-      browseButton(`${backup.backup}/${backup.plan}`),
+      browse(backup),
       button("restore", "Restore", () => restore(backup)),
     ]),
   ];

@@ -32,7 +32,9 @@ function snapshotItem(vm, { name, state, created, origin, memory, stored, image 
     joined(dateTime(created), `${size(stored)} of disk`, hasMemory && `${size(memory)} of memory`,
       hasOtherImage && `image ${image}`),
     [
-      state === "ready" && mayControl(vm) && browseButton(`${vm.name || vm.id}/${name}`),
+      state === "ready" && mayControl(vm) && browseButton({
+        version: `${vm.name || vm.id}/${name}`, title: `Snapshot ${name} of ${vm.name || vm.id}`, vm: vm.name || vm.id,
+      }),
       state === "ready" && hasMemory && forkButton(vm, name),
       vmVerbs(vm, [
         { verb: "revert", initial: hasOtherImage ? { name, "with-image": "yes" } : { name } },

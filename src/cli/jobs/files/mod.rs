@@ -7,10 +7,11 @@ mod survey;
 
 use super::input::InputSource;
 use crate::exclude::Excludes;
-use crate::pack::{self, Holes};
+use crate::pack;
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
+use blixard_copy::pack::Format;
 use futures::FutureExt;
 use limits::TooLarge;
 use std::fs::File;
@@ -79,8 +80,7 @@ impl Files {
     pub(super) fn open(self) -> Result<InputSource, Failure> {
         let Files { path, kind, excludes } = self;
         let (archive, packed) = match kind {
-            Kind::Directory => pack::stream(&path, Holes::Skipped, excludes),
-            Kind::File => pack::stream_file(&path, Holes::Skipped),
+            Kind::Directory | Kind::File => pack::stream(&path, Format::Sparse, excludes),
             Kind::Archive | Kind::Stream => {
                 let file = tokio::fs::File::from_std(File::open(&path).map_err(unreadable(&path))?);
                 return Ok((Box::new(file), async { Ok(()) }.boxed()));

@@ -3,7 +3,7 @@
 use super::format::BLOCK_BYTES;
 use super::links::OutsideLinks;
 use crate::exclude::Excludes;
-use crate::pack;
+use blixard_copy::pack;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -58,7 +58,7 @@ impl Survey {
             Ok(())
         };
         // Packing warns of a file that is removed meanwhile.
-        pack::walk(root, excludes, visit, |_removed| {})?;
+        pack::walk(root, &|path, is_directory| excludes.matches(path, is_directory), visit, |_removed| {})?;
         Ok(survey)
     }
 

@@ -2,6 +2,8 @@
 
 use blixard_engine_hypervisor::qemu::{resume_job_vm, save_job_vm};
 use blixard_guest::client::GuestClient;
+use blixard_guest::exec_protocol::GuestExitReason;
+use blixard_guest::session::{READER_SERVICE, SessionSpec};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
@@ -21,6 +23,8 @@ const CONSOLE_BYTES_MAX: usize = 2_048;
 const CHANNEL: &str = "/image/channel";
 const TEMPLATE: &str = "/image/template";
 const MONITOR: &str = "/tmp/monitor";
+/// With these arguments, QEMU waits for a template.
+const INCOMING: [&str; 5] = ["-qmp", "unix:/tmp/monitor", "-S", "-incoming", "defer"];
 
 type AnyError = Box<dyn std::error::Error>;
 
@@ -55,30 +59,59 @@ async fn resume(command: &[OsString], template: File) -> Result<(JobVm, GuestCli
         guest.write_ctl(&format!("clock {}", UNIX_EPOCH.elapsed()?.as_millis())).await?;
         Ok(guest)
     };
-    start(command, &["-qmp", &format!("unix:{MONITOR}"), "-S", "-incoming", "defer"], load).await
+    start(command, &INCOMING, load).await
 }
 
 /// Boots the VM, and writes its state to the standard output.
-pub(super) async fn save(command: &[OsString]) -> Result<(), String> {
+pub(super) async fn save(command: &[OsString], is_reader: bool) -> Result<(), String> {
     let monitor = UnixListener::bind(MONITOR).map_err(|error| error.to_string())?;
     let save = async |channel| {
         let guest = GuestClient::connect(channel, false).await?;
         // An agent that cannot do this must not become a template.
         guest.reseed().await?;
+        if is_reader {
+            prepare_reader(&guest).await?;
+        }
         Ok(save_job_vm(monitor.accept().await?.0, io::stdout().as_fd().try_clone_to_owned()?).await?)
     };
     start(command, &["-qmp", &format!("unix:{MONITOR}")], save).await.map(drop)
 }
 
+async fn prepare_reader(guest: &GuestClient) -> Result<(), AnyError> {
+    let argv = [READER_SERVICE, "prepare"].map(str::to_owned).into();
+    let (command, _session) =
+        guest.start_session(&SessionSpec { argv, is_service: true, ..Default::default() }).await?;
+    if command.wait().await?.reason == GuestExitReason::Code(0) {
+        return Ok(());
+    }
+    Err(String::from_utf8_lossy(&command.read_stderr(0).await?).into())
+}
+
 /// Runs a reader's VM, whose channel leads to the daemon. Returns why it has ended.
 pub(super) async fn run_reader(command: &[OsString]) -> String {
-    let channel = std::os::unix::net::UnixStream::connect(super::reader::channel_path());
-    let mut vm = match channel.and_then(|channel| spawn_with_channel(command, &[], channel.into())) {
-        Ok(vm) => vm,
+    let spawn = |more: &[&str]| {
+        let channel = std::os::unix::net::UnixStream::connect(super::reader::channel_path())?;
+        spawn_with_channel(command, more, channel.into())
+    };
+    let started = match File::open(TEMPLATE) {
+        Ok(template) => {
+            UnixListener::bind(MONITOR).and_then(|monitor| Ok((spawn(&INCOMING)?, Some((monitor, template)))))
+        }
+        Err(_) => spawn(&[]).map(|vm| (vm, None)),
+    };
+    let (mut vm, template) = match started {
+        Ok(started) => started,
         Err(error) => return format!("cannot start QEMU: {error}"),
     };
-    let status = vm.wait_for_exit().await;
-    vm.describe_failure(&format!("QEMU exited ({status})")).await
+    let load = async {
+        let Some((monitor, template)) = template else { return Ok(()) };
+        Ok::<(), AnyError>(resume_job_vm(monitor.accept().await?.0, template.into()).await?)
+    };
+    let cause = tokio::select! {
+        Err(error) = load => format!("its template cannot be loaded: {error}"),
+        status = vm.wait_for_exit() => format!("QEMU exited ({status})"),
+    };
+    vm.describe_failure(&cause).await
 }
 
 /// Starts QEMU with further arguments, and gives the guest's channel to `prepare`. After a failure QEMU is gone.

@@ -91,7 +91,7 @@ impl VmAdapter {
         &self,
         spec: &AttemptSpec,
         boot: &JobBootImage,
-        nbd_disks: &[(String, String)],
+        nbd_disks: &[(String, Option<String>)],
     ) -> VmProcessSpec {
         let job = JobVmSpec {
             cpus: spec.cpus,
@@ -142,7 +142,7 @@ impl Adapter for VmAdapter {
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         let boot = self.check(spec)?;
-        let template = self.templates.get(spec).await;
+        let template = self.templates.for_job(spec).await;
         if spec.has_tree {
             tree::create_dir(&spec.run_dir)
                 .map_err(|error| AdapterError::Failed(format!("cannot prepare tree=: {error}")))?;

@@ -36,7 +36,9 @@ const CHUNK_BYTES: usize = 32 << 10;
 pub enum Purpose {
     Job,
     /// Writes a template of the VM to the output.
-    Template,
+    Template {
+        is_for_readers: bool,
+    },
     /// See [`super::reader`].
     Reader,
 }
@@ -47,9 +49,10 @@ pub fn run(command: &[OsString], purpose: Purpose) -> ExitCode {
     let runtime = runtime.map_err(|error| RunnerError::Host(error.to_string()));
     let ended = runtime.and_then(|runtime| match purpose {
         Purpose::Job => runtime.block_on(run_job(command)),
-        Purpose::Template => {
-            runtime.block_on(job_vm::save(command)).map(|()| (VmExitReport::default(), 0)).map_err(RunnerError::Host)
-        }
+        Purpose::Template { is_for_readers } => runtime
+            .block_on(job_vm::save(command, is_for_readers))
+            .map(|()| (VmExitReport::default(), 0))
+            .map_err(RunnerError::Host),
         Purpose::Reader => Err(RunnerError::Host(runtime.block_on(job_vm::run_reader(command)))),
     });
     let (mut report, code) = match ended {

@@ -2,6 +2,7 @@
 
 use super::request_file_error;
 use crate::{AdapterError, AttemptSpec, JobBootImage, daemon_run_id};
+use blixard_guest::session::reader_serial;
 use blixard_util::blocking;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,8 @@ pub(super) struct Shape {
     pub(super) memory_bytes: u64,
     pub(super) disk_bytes: u64,
     pub(super) network: bool,
+    /// The places for the disks of a reader; 0 for a job.
+    pub(super) reader_slots: usize,
 }
 
 impl Shape {
@@ -29,10 +32,21 @@ impl Shape {
         let AttemptSpec { cpus, memory_bytes, disk_bytes, .. } = *spec;
         let network = spec.needs_network_card();
         let boot = spec.boot.clone()?;
+        let files = Shape::versions_of(&boot).await?;
+        let container = spec.container.clone();
+        Some(Shape { boot, container, files, cpus, memory_bytes, disk_bytes, network, reader_slots: 0 })
+    }
+
+    /// The value of [`Shape::files`].
+    pub(super) async fn versions_of(boot: &JobBootImage) -> Option<[Option<(u64, SystemTime)>; 2]> {
         let file = move |path: &Path| std::fs::metadata(path).and_then(|file| Ok((file.len(), file.modified()?))).ok();
         let [kernel, initrd] = [&boot.kernel, &boot.initrd].map(PathBuf::clone);
-        let files = blocking::run(move || [file(&kernel), file(&initrd)]).await.ok()?;
-        Some(Shape { boot, container: spec.container.clone(), files, cpus, memory_bytes, disk_bytes, network })
+        blocking::run(move || [file(&kernel), file(&initrd)]).await.ok()
+    }
+
+    /// The serial of each place for a reader's disk, without a disk.
+    pub(super) fn empty_slots(&self) -> Vec<(String, Option<String>)> {
+        (0..self.reader_slots).map(|slot| (reader_serial(slot), None)).collect()
     }
 
     /// An attempt without a job, and so without a job's data or secrets. Its run directory is created in `dir`.

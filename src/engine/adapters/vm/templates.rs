@@ -1,4 +1,4 @@
-//! Templates: a VM of each shape in demand, saved after its boot, which later jobs load instead of booting.
+//! Templates: a VM of each shape in demand, saved after its boot, which later jobs and readers load instead of booting.
 //!
 //! A template is a file, and so takes none of the node's memory but reclaimable cache. Sharing its pages would gain
 //! nothing, because every job is allocated its whole memory. It belongs to this run of the daemon.
@@ -71,10 +71,13 @@ impl Templates {
         self.entries.lock()
     }
 
-    /// The template for a job. If there is none, it is made for the next one.
-    pub(super) async fn get(&self, spec: &AttemptSpec) -> Option<Arc<Template>> {
+    pub(super) async fn for_job(&self, spec: &AttemptSpec) -> Option<Arc<Template>> {
         // The guest learns `disk=` with its job.
-        let shape = Shape { disk_bytes: 1 << 20, ..Shape::of(spec).await? };
+        self.get(Shape { disk_bytes: 1 << 20, ..Shape::of(spec).await? })
+    }
+
+    /// If there is none, it is made for the next VM of this shape.
+    pub(super) fn get(&self, shape: Shape) -> Option<Arc<Template>> {
         let mut entries = self.entries();
         entries.retain(|entry| !matches!(entry.stage, Stage::Failed) || entry.used.elapsed() < HOLD_TIME);
         if let Some(entry) = entries.iter_mut().find(|entry| entry.shape == shape) {
@@ -105,7 +108,7 @@ impl Templates {
             };
             let made = self.make(adapter, &shape, &stop).await;
             let made =
-                made.inspect_err(|error| blixard_util::info!(%error, "no template was made; such jobs boot their VMs"));
+                made.inspect_err(|error| blixard_util::info!(%error, "no template was made; such VMs boot instead"));
             if let Some(entry) = self.entries().iter_mut().find(|entry| entry.shape == shape) {
                 entry.stage = made.map(Arc::new).map_or(Stage::Failed, Stage::Saved);
             }
@@ -139,8 +142,11 @@ async fn save(
     template: &Template,
     stop: &CancellationToken,
 ) -> Result<(), AdapterError> {
-    let mut process = adapter.process_spec(spec, &shape.boot, None);
+    let mut process = adapter.process_with_disks(spec, &shape.boot, &shape.empty_slots());
     process.arguments.insert(1, "--save".to_owned());
+    if shape.reader_slots > 0 {
+        process.arguments.insert(1, "--reader".to_owned());
+    }
     let _ends_with_daemon = adapter.process.start_warm_vm(spec, process).await?;
     let attempt = adapter.process.adopt(&spec.run_dir).await?.ok_or(AdapterError::Ended)?;
     let ended = stop.run_until_cancelled(tokio::time::timeout(SAVE_TIMEOUT, attempt.ended())).await;

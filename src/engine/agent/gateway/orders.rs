@@ -95,7 +95,7 @@ impl Orders<'_> {
         for (guest, entrance) in wanted {
             let policy = surroundings.complete(policy::of(&self.gateway.engine.state(), guest));
             if served.get(&guest).is_none_or(|(_, known)| *known != policy) {
-                let order = Order::Serve { guest: guest.to_string(), policy: policy.clone() };
+                let order = Order::Serve { guest: guest.to_string(), policy: Box::new(policy.clone()) };
                 let sockets = if self.role == Role::Current { entrance.sockets().to_vec() } else { Vec::new() };
                 self.link.call::<()>(&order, &sockets).await?;
                 served.insert(guest, (entrance, policy));

@@ -148,7 +148,11 @@ impl KernelImages {
         })
     }
 
-    pub(crate) async fn for_reader(&self, disks: usize) -> Result<ReaderSpec, HypervisorError> {
+    pub(crate) async fn for_reader(
+        &self,
+        disks: usize,
+        may_load_template: bool,
+    ) -> Result<ReaderSpec, HypervisorError> {
         let boot = self.read(CONTAINER_KERNEL).await?;
         let modules = self.dir.join(CONTAINER_KERNEL).join("reader-modules");
         let path = modules.clone();
@@ -157,7 +161,7 @@ impl KernelImages {
                 "this node's '{CONTAINER_KERNEL}' is too old for that; run 'blixard image import tiny' on the node"
             )));
         }
-        Ok(ReaderSpec { boot, modules, disks })
+        Ok(ReaderSpec { boot, modules, disks, may_load_template })
     }
 
     /// Scans all images, using the hash cache in `data_dir`. Fails if the directory stops responding.

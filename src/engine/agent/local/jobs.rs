@@ -29,7 +29,7 @@ impl LocalJobs for Agent {
         Box::pin(async move { jobs.wait_until_running(job, attempt).await })
     }
 
-    fn start_reader(&self, disks: usize) -> BoxFuture<'_, Result<ReaderVm, Refusal>> {
-        Box::pin(self.0.jobs.start_reader(disks))
+    fn start_reader(&self, disks: usize, may_load_template: bool) -> BoxFuture<'_, Result<ReaderVm, Refusal>> {
+        Box::pin(self.0.jobs.start_reader(disks, may_load_template))
     }
 }

@@ -89,8 +89,13 @@ pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> 
         args.add("-device", "virtio-blk-pci,drive=disk");
     }
     for (serial, socket) in job.nbd_disks {
-        let source = format!("driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={socket}");
-        args.add("-drive", format!("if=none,id={serial},{source},snapshot=on,werror=report,rerror=report"));
+        let source = match socket {
+            Some(path) => {
+                format!("driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={path},snapshot=on")
+            }
+            None => "driver=null-co,size=1048576,read-zeroes=on".to_owned(),
+        };
+        args.add("-drive", format!("if=none,id={serial},{source},werror=report,rerror=report"));
         args.add("-device", format!("virtio-blk-pci,drive={serial},serial={serial}"));
     }
     if job.network {

@@ -189,8 +189,9 @@ pub struct JobVmSpec<'a> {
     pub cmdline: &'a str,
     /// The path of a raw, read-only disk.
     pub disk: Option<&'a str>,
-    /// The serial and the NBD socket of each further disk. The guest's writes go to temporary files.
-    pub nbd_disks: &'a [(String, String)],
+    /// The serial and the NBD socket of each further disk. The guest's writes go to temporary files. A disk without a
+    /// socket is an empty stand-in.
+    pub nbd_disks: &'a [(String, Option<String>)],
     /// Whether the VM has a network card. The guest can reach any address that QEMU can.
     pub network: bool,
 }

@@ -251,8 +251,20 @@ fn request(tx: &Transaction<'_>, plan: &mut Plan, task: Task, requester: Request
 
 /// Asks the plans on other nodes to save a VM that has powered off for the shutdown of its host.
 pub(crate) fn request_final_save(tx: &mut Transaction<'_>, vm: &Vm) {
+    request_save(tx, vm, tx.state.plans_for_final_save(vm).cloned().collect());
+}
+
+/// Asks all its plans to save a VM that has returned to other disks, because their newest backups are abandoned.
+pub(crate) fn request_save_after_undo(tx: &mut Transaction<'_>, vm: &Vm) {
+    if tx.rules().saves_after_undo() {
+        let plans = tx.state.plans.iter().filter(|plan| !plan.is_paused && plan.selects(tx.state, vm));
+        request_save(tx, vm, plans.cloned().collect());
+    }
+}
+
+fn request_save(tx: &mut Transaction<'_>, vm: &Vm, plans: Vec<Plan>) {
     let round = Round { id: tx.cx.seq, requested_ms: tx.cx.now.millis() };
-    for mut plan in Vec::from_iter(tx.state.plans_for_final_save(vm).cloned()) {
+    for mut plan in plans {
         if let Some(rounds) = &mut plan.rounds {
             rounds.final_saves.retain(|(other, _)| *other != vm.id && tx.state.vms.contains(*other));
             rounds.final_saves.push((vm.id, round));

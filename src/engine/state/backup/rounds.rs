@@ -23,7 +23,7 @@ pub struct Rounds {
     pub latest: Round,
     /// The two before the latest, the newest first.
     earlier: [Round; 2],
-    /// The VMs that have powered off for their host's shutdown, and have yet to be saved.
+    /// The VMs that have yet to be saved after their host's shutdown, or after `undo-recovery`.
     pub final_saves: Vec<(VmId, Round)>,
 }
 

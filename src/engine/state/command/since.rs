@@ -74,6 +74,12 @@ impl Command {
             }
             Command::OperationNew(
                 crate::OperationRequest::RestoreVm { saved, .. } | crate::OperationRequest::RestoreDisk { saved, .. },
+            ) if saved.continues.is_some() => RULES_RISKS,
+            Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) if spec.since() > RULES_SWEEPS => {
+                spec.since()
+            }
+            Command::OperationNew(
+                crate::OperationRequest::RestoreVm { saved, .. } | crate::OperationRequest::RestoreDisk { saved, .. },
             ) if saved.container.is_some() || saved.switches_image || saved.set.is_some() => RULES_SWEEPS,
             Command::OperationNew(crate::OperationRequest::RestoreVm { saved, spec }) if saved.is_trial => {
                 spec.since().max(RULES_CALLS)

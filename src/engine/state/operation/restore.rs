@@ -17,6 +17,7 @@ use crate::{
     Subject, VmDraft, VmError, VmId, VmIdentity, VmSpec, VmTransition, VolumeId, Work,
 };
 
+use blixard_text::backup_order::{AbandonedPeriod, Predecessor};
 use blixard_text::{Refusal, message, name};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,9 @@ pub struct SavedVm {
     /// The full name of the set that the new VM joins.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub set: Option<String>,
+    /// The deleted VM whose history the new one continues, and the order of the backup that is restored.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub continues: Option<(VmIdentity, u64)>,
 }
 
 impl SavedVm {
@@ -102,6 +106,10 @@ pub(super) fn begin_new(tx: &mut Transaction<'_>, saved: &SavedVm, spec: &VmSpec
         None => admit_vm(tx, saved.name.as_deref(), &spec, owner, ImageNeed::Data)?,
     };
     vm.name = None;
+    if let Some((identity, order)) = saved.continues {
+        let period = AbandonedPeriod { restored: order, recovered_ms: tx.cx.now.millis() };
+        vm.recovery.predecessor = Some(Arc::new(Predecessor { identity: identity.to_string(), period }));
+    }
     begin(tx, &mut vm, Restore { saved: saved.clone(), is_new: true, ..Restore::default() }, false)?;
     if let Some(set) = saved.set.as_deref().filter(|set| may_join(tx, set)) {
         tx.state.sets.insert(Subject::Vm(vm.id), set.into());

@@ -1,32 +1,24 @@
-//! The backups of a history that a recovery has abandoned.
-//!
-//! A recovery may use a backup although a newer one exists, for example in a plan on the lost node. The VM goes on from
-//! the older data, so the newer backup is no longer an earlier state of it.
+//! Records the backups of a history that a recovery has abandoned. [`backup_order`] explains them.
 
 use super::{Kept, SavedBackup};
 use crate::RecoveryState;
-use serde::{Deserialize, Serialize};
+use blixard_text::backup_order::{self, AbandonedPeriod, Lineage};
 
 /// Backups from before this many recoveries are too old to be chosen, because the VM has been saved since.
 const PERIODS_MAX: usize = 16;
 
-/// The backups whose [`SavedBackup::order`] lies strictly between these.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AbandonedPeriod {
-    /// The order of the backup that was restored, or the time at which the disks that the VM has returned to were kept.
-    restored: u64,
-    /// The cluster time of the recovery.
-    recovered_ms: u64,
-}
-
 impl RecoveryState {
     pub fn has_abandoned(&self, backup: &SavedBackup) -> bool {
-        self.abandoned.iter().any(|period| period.restored < backup.order && backup.order < period.recovered_ms)
+        backup_order::is_abandoned(&self.abandoned, backup.order)
     }
 
-    /// A recovery takes the backup with the highest rank. An abandoned one is better only than none.
-    pub fn rank_of(&self, backup: &SavedBackup) -> (bool, u64, u64) {
-        (!self.has_abandoned(backup), backup.order, backup.taken_ms)
+    /// A recovery takes the backup with the highest rank.
+    pub fn rank_of(&self, backup: &SavedBackup) -> ((bool, u64), u64) {
+        (backup_order::preference(self.has_abandoned(backup), backup.order), backup.taken_ms)
+    }
+
+    pub fn lineage(&self) -> Lineage {
+        Lineage { abandoned: self.abandoned.clone(), predecessor: self.predecessor.as_deref().cloned() }
     }
 
     /// Call it when the VM goes on from this backup.

@@ -20,7 +20,7 @@ mod stranded;
 mod switch;
 pub(crate) mod undo;
 
-pub use abandoned::AbandonedPeriod;
+pub use blixard_text::backup_order::{AbandonedPeriod, Predecessor};
 pub use kept::{FormerDisk, Kept};
 pub use policy::needs_final_save;
 pub use stranded::runs_after_recovery;
@@ -210,6 +210,8 @@ pub struct RecoveryState {
     pub record: Option<Arc<RecoveryRecord>>,
     /// Oldest first.
     pub abandoned: Vec<AbandonedPeriod>,
+    /// The deleted VM that it was restored from, under that VM's name.
+    pub predecessor: Option<Arc<Predecessor>>,
     /// It has left a plan that had saved it.
     pub has_left_plan: bool,
 }

@@ -6,6 +6,7 @@
 
 use super::Outcome;
 use super::kept::{Cause, Kept, KeptDetails, keep_disk, origin, stem_for_first_disk, unused_name};
+use crate::backup::apply::request_save_after_undo;
 use crate::operation::admit::{admit, check_no_operation};
 use crate::transaction::Transaction;
 use crate::vm::device::Plugged;
@@ -69,6 +70,7 @@ pub(crate) fn begin(tx: &mut Transaction<'_>, vm: &mut VmDraft, wanted: Option<&
     if has_first_disk {
         return Ok(VmTransition::Changed(EventKind::Set));
     }
+    request_save_after_undo(tx, vm);
     Ok(VmTransition::Changed(EventKind::OperationDone(OperationKind::UndoRecovery)))
 }
 
@@ -324,6 +326,7 @@ pub(crate) fn handed_over(
         // The guest has been without that memory since.
         vm.forbid_wake();
         remove_volume(tx, volume);
+        request_save_after_undo(tx, vm);
         Ok(VmTransition::Changed(EventKind::OperationDone(OperationKind::UndoRecovery)))
     })
 }

@@ -175,6 +175,8 @@ pub(crate) struct StoredVm {
     has_left_plan: bool,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     former_name: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    predecessor: Option<Arc<crate::recovery::Predecessor>>,
 }
 
 impl StoredVm {
@@ -277,6 +279,7 @@ impl From<StoredVm> for Vm {
                 backups: stored.backups,
                 record: stored.recovery,
                 abandoned: stored.abandoned,
+                predecessor: stored.predecessor,
                 has_left_plan: stored.has_left_plan,
             },
             volume: Volume {
@@ -356,6 +359,7 @@ impl From<Vm> for StoredVm {
             hostdev_problems: vm.power.run.hostdev_problems,
             recovery: vm.recovery.record,
             abandoned: vm.recovery.abandoned,
+            predecessor: vm.recovery.predecessor,
             has_left_plan: vm.recovery.has_left_plan,
             is_failing_over: vm.power.retries.is_failing_over,
             userdata: vm.boot.userdata,

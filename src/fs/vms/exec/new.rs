@@ -147,6 +147,9 @@ async fn start_local(
     spec.check_size()?;
     let current = open.server.state().vms.get(vm).cloned().ok_or_else(gone)?;
     let (guest, class) = if current.power.run.has_qemu_ga {
+        if request.is_copy() {
+            return Err(no_exact_copies(vm));
+        }
         check_fits_qemu_ga(&current, &spec)?;
         (AnyAgent::QemuGa(open.server.host().qemu_ga(vm).await), Class::Command)
     } else {
@@ -163,7 +166,7 @@ async fn start_local(
         other if (spec.is_service || spec.user.is_some()) && other.is_refused_with(Code::Invalid) => agent_too_old(vm),
         other => guest_failure(&other),
     })?;
-    if request.spec.is_service {
+    if request.spec.is_service && !request.is_copy() {
         // It closes this stream once it has started.
         let reason = command.read_stderr(0).await.map_err(|error| guest_failure(&error))?;
         if !reason.is_empty() {
@@ -232,5 +235,14 @@ async fn start_remote(new: Arc<dyn Handle>, line: Bytes) -> Result<(String, Star
 
 fn agent_too_old(vm: VmId) -> Refusal {
     let message = message!("the guest agent in VM ", vm, " is too old for this; restart the VM");
+    Refusal::new(Code::Unsupported, message)
+}
+
+fn no_exact_copies(vm: VmId) -> Refusal {
+    let message = message!(
+        "an exact copy is not supported in VM ",
+        vm,
+        ", which has only qemu-guest-agent; 'blixard cp -r SOURCE -' prints an archive for the guest's own tar"
+    );
     Refusal::new(Code::Unsupported, message)
 }

@@ -55,6 +55,10 @@ impl ExecRequest {
         matches!(self.kind, Session::Dial { .. })
     }
 
+    pub(super) fn is_copy(&self) -> bool {
+        self.needs == Some(Feature::Archives)
+    }
+
     pub(super) fn is_share(&self) -> bool {
         self.kind == Session::Share
     }

@@ -2,18 +2,14 @@
 
 use super::devices::{self, Contents, Device};
 use super::view::{self, ROOT, View};
-use super::{container, fstab};
+use super::{container, fstab, preparation};
 use blixard_api::dump::Layout;
 use rustix::mount::{MountFlags, mount, mount_bind, mount_bind_recursive};
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-/// The first disk is an archive of the modules for further file systems, which the kernel then loads on demand.
-const LOAD_MODULES: &str = r#"cd / && cpio -id < /dev/vda && echo /lib/modprobe > /proc/sys/kernel/modprobe &&
-    for module in $(cat /lib/modules/container /lib/modules/loop); do insmod "/lib/modules/$module.ko" || exit; done"#;
 /// The directory of a version for the file systems that its guest did not mount by itself.
 const UNMOUNTED: &str = "/.unmounted";
 const FSTAB_BYTES_MAX: u64 = 64 << 10;
@@ -33,10 +29,7 @@ struct Assembly {
 }
 
 pub(super) fn mount_all(layout: &Layout) -> io::Result<()> {
-    let loaded = Command::new("sh").args(["-c", LOAD_MODULES]).output()?;
-    if !loaded.status.success() {
-        return Err(io::Error::other(format!("cannot load modules: {}", String::from_utf8_lossy(&loaded.stderr))));
-    }
+    preparation::prepare_disks(layout.disks.len())?;
     fs::create_dir_all(ROOT)?;
     let mut devices = devices::find_all(layout)?;
     devices.retain(|device| device.contents != Contents::NoFiles);
@@ -72,14 +65,32 @@ fn mount_outside(device: &Device, all: &[Device]) -> Result<PathBuf, String> {
     }
     let point = Path::new("/dump/devices").join(device.path.file_name().unwrap_or_default());
     let mounted = fs::create_dir_all(&point).and_then(|()| mount_device(device, kind, None, &point));
-    mounted.map(|()| point).map_err(|error| format!("the {kind} on {name} is damaged or too new to mount: {error}"))
+    let Err(error) = mounted else { return Ok(point) };
+    if has_unknown_features() {
+        let release = rustix::system::uname().release().to_string_lossy().into_owned();
+        return Err(format!(
+            "the {kind} on {name} has features that the reader's kernel {release} lacks; import 'tiny' on a node with \
+             a newer Debian, or run 'blixard backup restore --trial' or 'blixard clone' and copy from that VM"
+        ));
+    }
+    Err(format!("the {kind} on {name} is damaged or too new to mount: {error}"))
+}
+
+/// mount(2) gives the same errno as for damage, so only the kernel's log tells. Reading it here clears it.
+fn has_unknown_features() -> bool {
+    let log = std::process::Command::new("dmesg").arg("-c").output().map(|output| output.stdout).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    ["unknown incompatible features", "unsupported optional features", "unknown incompat features"]
+        .iter()
+        .any(|phrase| log.contains(phrase))
 }
 
 fn mount_device(device: &Device, kind: &str, subvolume: Option<&str>, point: &Path) -> io::Result<()> {
     let options = match kind {
         // Otherwise a listing would silently leave out the damaged blocks of a directory.
         "ext4" => "errors=panic,noinit_itable,no_prefetch_block_bitmaps",
-        "vfat" => "errors=panic,utf8,iocharset=ascii",
+        // Names are UTF-8 with any character set, and Ubuntu's kernel has only this one without extra modules.
+        "vfat" => "errors=panic,utf8,iocharset=cp437",
         "xfs" => "nouuid",
         "btrfs" => "skip_balance",
         _ => "",

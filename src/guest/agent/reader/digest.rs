@@ -1,7 +1,7 @@
 //! Lists a tree with a digest of each file, so that the host can compare two versions. A guest can forge times, so
 //! every file is read.
 
-use super::files::{children, describe, output, print};
+use super::files::{buffered, children, describe, print};
 use super::view::{ReadError, View, at};
 use blixard_api::dump::{DIRECTORY, REGULAR, escape};
 use blixard_text::hex;
@@ -28,12 +28,12 @@ struct Walk<'a, W> {
 }
 
 /// Prints a directory before its entries, and those in the order of their names. A missing path has no entries.
-pub(super) fn print_tree(view: &View, path: &Path) -> Result<(), ReadError> {
+pub(super) fn print_tree(view: &View, path: &Path, output: File) -> Result<(), ReadError> {
     let real = match view.find(path) {
         Err(ReadError::NotFound(_)) => return Ok(()),
         found => found?,
     };
-    let mut walk = Walk::new(view, output()?);
+    let mut walk = Walk::new(view, buffered(output));
     walk.visit(&real, escape(path.as_os_str().as_bytes()))?;
     Ok(walk.output.flush()?)
 }

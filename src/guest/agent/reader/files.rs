@@ -1,20 +1,31 @@
 //! The commands that describe and copy the files of a version.
 
 use super::view::{ReadError, View, at, shown};
-use blixard_api::dump::{DIRECTORY_ENTRIES_MAX, Entry, escape};
+use blixard_api::dump::{CONTENTS_BYTES_MAX, DIRECTORY_ENTRIES_MAX, Entry, REGULAR, SMALL_FILE_BYTES_MAX, escape};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
-use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Standard output, without its buffering by lines.
-pub(super) fn output() -> io::Result<BufWriter<File>> {
-    Ok(BufWriter::with_capacity(BUFFER_BYTES, io::stdout().as_fd().try_clone_to_owned()?.into()))
+/// The entries of a directory whose contents a listing carries, if they are small files.
+#[derive(Clone, Copy)]
+pub(super) struct Selection<'a> {
+    /// The first name, escaped.
+    pub(super) from: &'a str,
+    pub(super) count: u64,
+    /// False leaves out the entries without contents.
+    pub(super) lists_all: bool,
+}
+
+impl Selection<'_> {
+    pub(super) const NAMES: Selection<'static> = Selection { from: "", count: 0, lists_all: true };
+}
+
+pub(super) fn buffered(output: File) -> BufWriter<File> {
+    BufWriter::with_capacity(BUFFER_BYTES, output)
 }
 
 pub(super) fn print(output: &mut impl Write, entry: &Entry) -> io::Result<()> {
@@ -54,7 +65,7 @@ pub(super) fn children(real: &Path) -> io::Result<impl Iterator<Item = (String, 
     Ok(names.into_iter().map(move |name| (escape(name.as_bytes()), real.join(name))))
 }
 
-pub(super) fn stat(view: &View, path: &Path) -> Result<(), ReadError> {
+pub(super) fn stat(view: &View, path: &Path, output: File) -> Result<(), ReadError> {
     let real = view.find(path)?;
     let mut entry = describe(view, &real, shown(&real))?;
     entry.problems_below = view.problems_below(&real);
@@ -64,62 +75,51 @@ pub(super) fn stat(view: &View, path: &Path) -> Result<(), ReadError> {
         // It may be where the guest had mounted one of those.
         entry.warning = Some(format!("{} is empty; {hint}", entry.name));
     }
-    Ok(print(&mut io::stdout(), &entry)?)
+    let mut output = buffered(output);
+    print(&mut output, &entry)?;
+    Ok(output.flush()?)
 }
 
-fn find_directory(view: &View, path: &Path) -> Result<PathBuf, ReadError> {
+pub(super) fn find_directory(view: &View, path: &Path) -> Result<PathBuf, ReadError> {
     let real = view.find(path)?;
     if real.is_dir() { Ok(real) } else { Err(ReadError::WrongType(format!("{} is not a directory", shown(&real)))) }
 }
 
-pub(super) fn list(view: &View, path: &Path) -> Result<(), ReadError> {
-    let mut output = output()?;
+pub(super) fn list(view: &View, path: &Path, selection: Selection<'_>, output: File) -> Result<(), ReadError> {
+    let mut output = buffered(output);
+    let (mut count_left, mut bytes_left) = (selection.count, CONTENTS_BYTES_MAX);
     for (name, real) in children(&find_directory(view, path)?)? {
-        print(&mut output, &describe(view, &real, name)?)?;
+        let is_selected = count_left > 0 && name.as_str() >= selection.from;
+        if !is_selected && !selection.lists_all {
+            continue;
+        }
+        count_left -= u64::from(is_selected);
+        let mut entry = describe(view, &real, name)?;
+        let mut contents = Vec::new();
+        if is_selected && entry.file_type() == REGULAR && entry.size <= SMALL_FILE_BYTES_MAX.min(bytes_left) {
+            contents.resize(entry.size as usize, 0);
+            // The error of a damaged file is for the one who asks for that file.
+            entry.has_contents = File::open(&real).and_then(|mut file| file.read_exact(&mut contents)).is_ok();
+        }
+        if entry.has_contents || selection.lists_all {
+            print(&mut output, &entry)?;
+        }
+        if entry.has_contents {
+            output.write_all(&contents)?;
+            bytes_left -= entry.size;
+        }
     }
     Ok(output.flush()?)
 }
 
-pub(super) fn read(view: &View, path: &Path, offset: u64, length: u64) -> Result<(), ReadError> {
+pub(super) fn read(view: &View, path: &Path, offset: u64, length: u64, output: File) -> Result<(), ReadError> {
     let real = view.find(path)?;
     if !real.is_file() {
         return Err(ReadError::WrongType(format!("{} is not a regular file", shown(&real))));
     }
-    let mut output = output()?;
+    let mut output = buffered(output);
     let mut file = File::open(&real).map_err(at(&real))?;
     file.seek(SeekFrom::Start(offset)).map_err(at(&real))?;
     io::copy(&mut file.take(length), &mut output).map_err(at(&real))?;
     Ok(output.flush()?)
-}
-
-/// With `may_be_partial`, a directory that has a problem is archived as the mount point that it is.
-pub(super) fn tar(view: &View, path: &Path, may_be_partial: bool) -> Result<(), ReadError> {
-    let real = find_directory(view, path)?;
-    let problems = view.problems_below(&real);
-    if !problems.is_empty() && !may_be_partial {
-        return Err(ReadError::Unreadable(format!("{}; partial=yes gives the rest", problems.join("; "))));
-    }
-    let mut tar = Command::new("tar").args(["-c", "-f", "-", "."]).current_dir(&real).stderr(Stdio::piped()).spawn()?;
-    // This tar takes a directory that it cannot read to its end for a shorter one.
-    if let Err(error) = check_directories(&real) {
-        tar.kill()?;
-        tar.wait()?;
-        return Err(error.into());
-    }
-    let tar = tar.wait_with_output()?;
-    if tar.status.success() {
-        return Ok(());
-    }
-    let errors = String::from_utf8_lossy(&tar.stderr);
-    let first_error = errors.lines().find(|line| !line.ends_with("socket ignored")).unwrap_or("tar has failed");
-    Err(at(&real)(io::Error::other(first_error)).into())
-}
-
-fn check_directories(real: &Path) -> io::Result<()> {
-    for (_, child) in children(real)? {
-        if child.symlink_metadata().map_err(at(&child))?.is_dir() {
-            check_directories(&child)?;
-        }
-    }
-    Ok(())
 }

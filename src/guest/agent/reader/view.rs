@@ -15,7 +15,7 @@ const VIEW_FILE: &str = "/dump/view";
 const LINKS_MAX: usize = 40;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(crate) enum ReadError {
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
@@ -27,7 +27,7 @@ pub(super) enum ReadError {
 }
 
 impl ReadError {
-    pub(super) fn status(&self) -> u8 {
+    pub(crate) fn status(&self) -> u8 {
         match self {
             ReadError::NotFound(_) => status::NOT_FOUND,
             ReadError::Unreadable(_) => status::UNREADABLE,

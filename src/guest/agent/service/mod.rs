@@ -1,7 +1,8 @@
 //! The services of the agent. Each runs in a process of its own, as the command of an exec session.
 //!
-//! A service that cannot start says why on standard error. One that has started closes it.
+//! A service that cannot start says why on standard error. One that has started closes it, unless it is a copy.
 
+mod archive;
 mod directory;
 mod exportfs;
 pub(crate) mod kept_shares;
@@ -12,8 +13,7 @@ mod share_mount;
 mod systemd_order;
 
 use blixard_guest::service::FORGET_SHARE_ARGUMENT;
-use blixard_guest::session::EXPORTFS_SERVICE;
-use blixard_guest::session::SHARE_SERVICE;
+use blixard_guest::session::{EXPORTFS_SERVICE, PACK_SERVICE, SHARE_SERVICE, UNPACK_SERVICE};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -27,6 +27,8 @@ pub(super) fn run_if_requested() -> Option<ExitCode> {
         [name, path] if name == EXPORTFS_SERVICE => block_on(export(path)),
         [name, namespace @ ..] if name == SHARE_SERVICE => started()
             .and_then(|(input, output)| share::run(input.into(), output.into(), namespace.first().map(String::as_str))),
+        [name, path, options @ ..] if name == PACK_SERVICE => archive::pack(path, !options.is_empty()),
+        [service, path, name, keep] if service == UNPACK_SERVICE => archive::install(path, name, keep),
         [flag, key] if flag == share_daemon::FLAG => share_daemon::run(key),
         [verb, point] if verb == FORGET_SHARE_ARGUMENT => kept_shares::forget(point.as_ref()),
         [verb, name] if verb == systemd_order::AWAIT_ARGUMENT => block_on(systemd_order::await_share(name)),

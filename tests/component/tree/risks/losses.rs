@@ -192,6 +192,11 @@ const VM_VERBS: &[Example] = &[
         "vms/db detach volume=rows; vms/db attach volume=rows; vms/db rollback",
         "vms/db rollback",
     ]),
+    example("update-undoes-rollback", "to image box2 again", [
+        "@container; ! serving db; vms/db update image=box2; ! serving db",
+        "vms/db rollback; ! serving db; vms/db update image=box2",
+        "vms/db update image=box",
+    ]),
     example("rollback-keeps-others", "blixard snapshot revert store before-db-1", [
         "@container; ! serving db; vms/new name=store image=box; vms/store start; ! serving store; vms/db set after=store",
         "vms/db update image=box2 snapshot=store; ! serving db; vms/db rollback",

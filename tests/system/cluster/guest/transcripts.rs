@@ -128,6 +128,16 @@ fn files_are_read_from_snapshots_and_backups() {
 }
 
 #[test]
+fn a_web_site_and_a_maildir_are_put_back() {
+    run(local, 1, "services put-back");
+}
+
+#[test]
+fn git_journalctl_and_sqlite_read_the_mount_of_a_dump() {
+    run(local, 1, "dump-programs");
+}
+
+#[test]
 fn a_lost_nodes_disks_are_recovered_from_one_intact_backup() {
     run(local, 3, "recover-disks");
 }
@@ -678,6 +688,11 @@ mod soak {
         #[test]
         fn every_file_system_is_read_or_named() {
             run(local, 1, "dump-systems");
+        }
+
+        #[test]
+        fn a_backups_name_has_one_meaning_after_a_restore_and_without_a_plan() {
+            run(local, 3, "services backup-names");
         }
 
         #[test]

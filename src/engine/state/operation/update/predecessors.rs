@@ -123,3 +123,14 @@ pub fn taken_with<'s>(state: &'s State, vm: &Vm, own: SnapshotId) -> Vec<(&'s Vm
     }
     found
 }
+
+/// For each VM in `after=`, its snapshot from before the first update that has failed since the last success. A later
+/// snapshot has the damage that this update has done.
+pub fn taken_before_failures<'s>(state: &'s State, vm: &Vm) -> Vec<(&'s Vm, &'s Snapshot)> {
+    let is_since_success = |snapshot: &&Snapshot| {
+        snapshot.phase == SnapshotPhase::Ready
+            && snapshot.taken_for.is_some_and(|update| update.vm == vm.id && !update.has_outlived_success)
+    };
+    let others = vm.spec.service.after.iter().filter_map(|name| state.predecessor(&vm.owner, name));
+    others.filter_map(|other| Some((other, other.volume.snapshots.iter().find(is_since_success)?))).collect()
+}

@@ -1,21 +1,25 @@
 //! Extracts an untrusted tar archive into a new, private directory.
 //!
 //! No entry can reach outside it: paths have only plain components, no symbolic link is ever followed, and no existing
-//! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are skipped.
+//! file is reopened. [`Attributes`] says which owners, modes and special files are kept.
 
-use super::paths::{Attributes, DOWNLOAD_BITS};
-use blixard_command::output::warn;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
-use rustix::time::{ClockId, clock_gettime};
+use crate::Warn;
+use crate::attributes::{Attributes, Saved};
+use crate::holes::SparseFile;
 use std::cell::Cell;
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Entry, EntryType};
 
-/// The limit on the headers of one entry, in bytes. The tar crate holds long names and PAX records in memory.
-const HEADER_BYTES_MAX: u64 = 1 << 20;
+/// The limit on the headers of one entry, in bytes. The tar crate holds long names, PAX records and the map of a
+/// sparse file in memory.
+const HEADER_BYTES_MAX: u64 = 16 << 20;
+/// An archive ends with two blocks of zeros, of which the tar crate reads the first.
+const BLOCK_BYTES: usize = 512;
+const BUFFER_BYTES: usize = 128 << 10;
 
 /// A reader whose limit can be changed while the archive owns it.
 struct Limited<'a, R> {
@@ -32,12 +36,45 @@ impl<R: Read> Read for Limited<'_, R> {
     }
 }
 
-pub(crate) fn unpack(archive: impl Read, root: &Path, attributes: Attributes) -> io::Result<()> {
+/// What an archive has at its top.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unpacked {
+    /// It has the entry `./`.
+    Directory,
+    Files,
+}
+
+/// For each kind of attribute that was not kept: the first file that had it, and the number of others.
+#[derive(Default)]
+struct LeftOut(BTreeMap<String, (PathBuf, u64)>);
+
+impl LeftOut {
+    /// A guest chooses the names of extended attributes.
+    const KINDS_MAX: usize = 8;
+
+    fn add(&mut self, name: &Path, kinds: Vec<String>) {
+        for kind in kinds {
+            let is_listed = self.0.len() < LeftOut::KINDS_MAX || self.0.contains_key(&kind);
+            let kind = if is_listed { kind } else { "a further extended attribute".to_owned() };
+            self.0.entry(kind).and_modify(|(_, others)| *others += 1).or_insert_with(|| (name.to_owned(), 0));
+        }
+    }
+
+    fn report(self, warn: Warn<'_>) {
+        for (kind, (name, others)) in self.0 {
+            let others = if others == 0 { String::new() } else { format!(" and {others} more") };
+            warn(format!("the copy lacks {kind} of {name:?}{others}"));
+        }
+    }
+}
+
+pub fn unpack(input: impl Read, root: &Path, attributes: Attributes, warn: Warn<'_>) -> io::Result<Unpacked> {
     let remaining = Cell::new(HEADER_BYTES_MAX);
-    let mut archive = Archive::new(Limited { inner: archive, remaining: &remaining });
+    let mut archive = Archive::new(Limited { inner: input, remaining: &remaining });
     archive.set_overwrite(false);
     archive.set_preserve_mtime(false);
-    let (mut times, now) = (Vec::new(), clock_gettime(ClockId::Realtime));
+    let (mut directories, mut left_out) = (Vec::new(), LeftOut::default());
+    let mut buffer = vec![0; BUFFER_BYTES];
     for entry in archive.entries()? {
         let mut entry = entry?;
         remaining.set(u64::MAX);
@@ -45,31 +82,35 @@ pub(crate) fn unpack(archive: impl Read, root: &Path, attributes: Attributes) ->
         // The name is quoted because it may contain terminal escapes.
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{name:?} in the archive: {error}"));
         let path = resolve(root, &name).map_err(named)?;
-        create(root, &path, &mut entry).map_err(named)?;
-        if attributes == Attributes::OfSource {
-            times.extend(modified(&entry, now).map(|time| (path, time)));
+        let kind = entry.header().entry_type();
+        if is_special(kind) && attributes != Attributes::All {
+            warn(format!("{} is a special file, and is skipped", name.display()));
+        } else {
+            create(root, &path, &mut entry, &mut buffer).map_err(named)?;
+            let saved = Saved::of_entry(&mut entry).map_err(named)?;
+            match kind {
+                // Its time changes with each entry that it gets.
+                EntryType::Directory => directories.push((name, path, saved)),
+                // It has the attributes of its first name.
+                EntryType::Link => {}
+                _ => left_out.add(&name, saved.apply(&path, attributes).map_err(named)?),
+            }
         }
         remaining.set(HEADER_BYTES_MAX);
     }
-    // A directory's time changes with each entry that it gets.
-    times.iter().try_for_each(|(path, time)| set_modified(path, *time))
-}
-
-/// None for an entry that is skipped, or whose time is out of range.
-///
-/// An archive has whole seconds. This takes the end of the second, or make(1) would find a file older than a target
-/// that was built just before it.
-fn modified(entry: &Entry<'_, impl Read>, now: Timespec) -> Option<Timespec> {
-    if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block | EntryType::Fifo) {
-        return None;
+    if attributes.is_exact() && archive.into_inner().read_exact(&mut [0; BLOCK_BYTES]).is_err() {
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the archive is incomplete"));
     }
-    let tv_sec = i64::try_from(entry.header().mtime().ok()?).ok()?;
-    Some(if tv_sec == now.tv_sec { now } else { Timespec { tv_sec, tv_nsec: 999_999_999 } })
+    for (name, path, saved) in directories.iter().rev() {
+        left_out.add(name, saved.apply(path, attributes)?);
+    }
+    left_out.report(warn);
+    let has_root = directories.iter().any(|(_, path, _)| path == root);
+    Ok(if has_root { Unpacked::Directory } else { Unpacked::Files })
 }
 
-fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
-    let times = Timestamps { last_access: time, last_modification: time };
-    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+fn is_special(kind: EntryType) -> bool {
+    matches!(kind, EntryType::Char | EntryType::Block | EntryType::Fifo)
 }
 
 /// The path of an entry, all of whose parents must be real directories below `root`.
@@ -84,40 +125,51 @@ fn resolve(root: &Path, name: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-fn create(root: &Path, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-    let mode = entry.header().mode()? & DOWNLOAD_BITS;
+fn create(root: &Path, path: &Path, entry: &mut Entry<'_, impl Read>, buffer: &mut [u8]) -> io::Result<()> {
     let link = entry.link_name()?.map(|link| link.into_owned()).unwrap_or_default();
     match entry.header().entry_type() {
         EntryType::Directory if path == root => Ok(()),
-        // The owner must be able to fill the directory, and to remove it after a failure.
-        EntryType::Directory => {
-            fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode | 0o700)))
-        }
-        EntryType::Regular => {
-            let mut file = File::create_new(path)?;
-            if io::copy(entry, &mut file)? != entry.size() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            file.set_permissions(Permissions::from_mode(mode))
-        }
+        EntryType::Directory => fs::create_dir(path),
+        EntryType::Regular => write_file(path, entry, buffer),
         // The tar crate creates the file exclusively, and seeks over its holes.
-        EntryType::GNUSparse => {
-            entry.unpack(path).and_then(|_| fs::set_permissions(path, Permissions::from_mode(mode)))
-        }
+        EntryType::GNUSparse => entry.unpack(path).map(drop),
         EntryType::Symlink => symlink(link, path),
         // On Linux, link(2) does not follow a symbolic link in the last component.
         EntryType::Link => fs::hard_link(resolve(root, &link)?, path),
-        EntryType::Char | EntryType::Block | EntryType::Fifo => {
-            warn(format!("{} is a special file, and is skipped", entry.path()?.display()));
-            Ok(())
-        }
+        #[cfg(target_os = "linux")]
+        kind if is_special(kind) => create_special(path, entry.header()),
         _ => Err(io::Error::other("only files, directories and links can be copied")),
     }
+}
+
+fn write_file(path: &Path, entry: &mut Entry<'_, impl Read>, buffer: &mut [u8]) -> io::Result<()> {
+    let mut file = SparseFile::new(File::create_new(path)?);
+    let mut left = entry.size();
+    while left > 0 {
+        let (part, _) = buffer.split_at_mut(left.min(BUFFER_BYTES as u64) as usize);
+        entry.read_exact(part)?;
+        file.write_all(part)?;
+        left -= part.len() as u64;
+    }
+    file.flush()
+}
+
+#[cfg(target_os = "linux")]
+fn create_special(path: &Path, header: &tar::Header) -> io::Result<()> {
+    use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+    let file_type = match header.entry_type() {
+        EntryType::Char => FileType::CharacterDevice,
+        EntryType::Block => FileType::BlockDevice,
+        _ => return Ok(mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?),
+    };
+    let device = makedev(header.device_major()?.unwrap_or_default(), header.device_minor()?.unwrap_or_default());
+    Ok(mknodat(CWD, path, file_type, Mode::empty(), device)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::PermissionsExt;
 
     /// An archive of (type, name, link target) entries. Names are written raw, since the builder would check them.
     fn archive(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
@@ -149,7 +201,7 @@ mod tests {
             (Link, "h", "./d/f"),
             (Symlink, "s", "d/f"),
         ];
-        unpack(&archive(&entries)[..], root.path(), Attributes::OfSource).unwrap();
+        unpack(&archive(&entries)[..], root.path(), Attributes::OfSource, &|_| ()).unwrap();
         assert!(!root.path().join("device").exists());
         for name in ["d/f", "h", "s"] {
             assert_eq!(fs::read(root.path().join(name)).unwrap(), b"data");
@@ -182,7 +234,7 @@ mod tests {
         ];
         for entries in cases {
             let root = tempfile::tempdir_in(outer.path()).unwrap();
-            assert!(unpack(&archive(entries)[..], root.path(), Attributes::OfSource).is_err(), "{entries:?}");
+            assert!(unpack(&archive(entries)[..], root.path(), Attributes::OfSource, &|_| ()).is_err(), "{entries:?}");
         }
         assert_eq!(fs::read_dir(outer.path()).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(&neighbour).unwrap(), "untouched");
@@ -196,8 +248,9 @@ mod tests {
         header.set_size(1 << 32);
         header.set_cksum();
         let root = tempfile::tempdir().unwrap();
-        let error = unpack(Read::chain(&header.as_bytes()[..], io::repeat(b'x')), root.path(), Attributes::OfTarget)
-            .unwrap_err();
+        let error =
+            unpack(Read::chain(&header.as_bytes()[..], io::repeat(b'x')), root.path(), Attributes::OfTarget, &|_| ())
+                .unwrap_err();
         assert!(error.to_string().contains("oversized header"), "{error}");
     }
 }
