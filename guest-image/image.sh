@@ -4,16 +4,18 @@
 
 die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 
-# first_dependency NAME: prints a package's first dependency. For a kernel metapackage, that is the newest kernel.
-first_dependency() { LC_ALL=C apt-cache depends "$1" | awk '$1 == "Depends:" { print $2; exit }'; }
+# dependencies NAME PATTERN: prints those of a package's dependencies that match.
+dependencies() {
+    LC_ALL=C apt-cache depends "$1" | awk -v pattern="$2" '$1 == "Depends:" && $2 ~ pattern { print $2 }'
+}
 
 # kernel_package NAME: resolves a metapackage such as linux-image-amd64 to its kernel package.
 kernel_package() {
     local package
-    package=$(first_dependency "$1")
+    package=$(dependencies "$1" '^linux-image-[0-9]')
     if [ -z "$package" ]; then
         apt-get update -qq >&2
-        package=$(first_dependency "$1")
+        package=$(dependencies "$1" '^linux-image-[0-9]')
     fi
     [ -n "$package" ] || die "apt cannot find the package $1"
     echo "$package"

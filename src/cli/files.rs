@@ -180,6 +180,9 @@ impl WaitFile {
         // The state of a VM or a job.
         let line = String::from_utf8_lossy(&line);
         let state = line.trim();
+        if state == "failed" && path.trim_start_matches('/').starts_with("nodes/") {
+            return Err(Failure::DrainUnfinished(path.to_owned()));
+        }
         if ["failed", "dead", "timed-out"].contains(&state) || fails.contains(&state) {
             return Err(Failure::SettledAsFailed { path: path.to_owned(), state: state.to_owned() });
         }

@@ -15,6 +15,7 @@ pub enum NodeCommand {
     Join(JoinArgs),
     ExportKeys { out: Option<PathBuf>, data: Option<String> },
     Restore(RestoreArgs),
+    ForceQuorum(ForceQuorumArgs),
     FetchBackups(Fetch),
     Ca(CaCommand),
     AddUser(AddArgs),
@@ -169,6 +170,8 @@ pub enum ClusterCommand {
     Join(JoinArgs),
     /// Create a new cluster from a backup of its state, with this host as its only node
     Restore(RestoreArgs),
+    /// Make this stopped node the only voter, when the other voters are gone for good
+    ForceQuorum(ForceQuorumArgs),
     /// Change the settings of the whole cluster, which 'blixard status' shows
     #[command(arg = crate::yes::flag())]
     Set {
@@ -215,6 +218,20 @@ pub struct RestoreArgs {
     /// The output of 'blixard cluster key export', which opens secrets and states; a data directory has its own key
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
+}
+
+/// The arguments of `blixard cluster force-quorum`.
+#[derive(Debug, Clone, Args)]
+pub struct ForceQuorumArgs {
+    /// The node's data directory; default: as configured, else /var/lib/blixard
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<String>,
+    /// State that the other voters' hosts are powered off; required with a shared directory or Ceph
+    #[arg(long)]
+    pub host_off: bool,
+    /// Do not ask; without this and without a terminal, nothing changes
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// Location of the certificate authority.

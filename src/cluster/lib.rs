@@ -4,6 +4,7 @@
 
 pub mod bootstrap;
 pub mod ca;
+pub mod force_quorum;
 pub mod key;
 pub mod member_file;
 pub mod restore;

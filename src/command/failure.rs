@@ -62,6 +62,8 @@ pub enum Failure {
     WaitTimedOut { path: String, limit: String },
     #[error("{}: settled in state '{state}'; see its status for the reason", subject(.path))]
     SettledAsFailed { path: String, state: String },
+    #[error("{}: it is not empty; unless its drain was cancelled, that goes on once nothing stays", subject(.0))]
+    DrainUnfinished(String),
     #[error("{0}")]
     Vm(String),
     #[error("{0}")]

@@ -410,6 +410,10 @@ impl Config {
                 );
                 errors.push(self.error_for("data", message));
             }
+            // Clients look for the host's node there, wherever its data is.
+            if socket != Path::new(DEFAULT_SOCKET) && self.is_hosts_own_node() {
+                self.listen.insert(0, Dial::Unix(DEFAULT_SOCKET.into()));
+            }
             self.listen.insert(0, Dial::Unix(socket));
         }
         // If the data directory is hidden by the mount, do not also report the socket inside it.
@@ -428,6 +432,12 @@ impl Config {
 
     fn error_for(&self, key: &str, message: String) -> ConfigError {
         ConfigError::new(self.source(key), key, message)
+    }
+
+    /// True if the host's configuration file names the data directory. Only root can create the default socket.
+    fn is_hosts_own_node(&self) -> bool {
+        let is_configured = matches!(self.source("data"), ConfigSource::File { path, .. } if path == *DEFAULT_FILE);
+        is_configured && rustix::process::geteuid().is_root()
     }
 
     fn default_socket(&self) -> PathBuf {

@@ -45,6 +45,7 @@ pub use access::guest_view::GuestView;
 pub use access::visitors::Admission;
 pub use core::answer::Answer;
 pub use core::server::Server;
+pub use nodes::health::Outage;
 pub use plans::background::{BackgroundRequest, BackgroundRequests};
 pub use plans::source::PlanDirectories;
 pub use vms::exec::registry::has_shares;

@@ -448,7 +448,7 @@ fn version(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
     let state = request.state;
-    let up = state.nodes.iter().filter(|n| n.is_live()).count();
+    let up = state.nodes.iter().filter(|node| nodes::health::is_live(request, node)).count();
     let health = request.server.engine().health();
     let leader = health.leader.and_then(|raft| state.nodes.by_raft_id(RaftId(raft)));
     let voters = state.nodes.voters().count();

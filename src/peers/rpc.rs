@@ -87,6 +87,8 @@ pub enum PeerResponse {
     },
     /// The caller has been removed from the cluster.
     Removed,
+    /// The caller's log was replaced by a forced quorum. It must rejoin with an empty store.
+    Rejoin,
     /// The new certificate.
     Certified {
         /// The node's certificate and the CA certificate, in PEM.

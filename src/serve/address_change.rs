@@ -8,18 +8,18 @@ use blixard_ninep::identity::Identity;
 use blixard_peers::Peer;
 use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
 use blixard_text::Code;
-use futures::future::join_all;
+use futures::future::try_join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The Raft ids of the members that have answered this node's last announcement.
 pub(super) type Answering = Arc<Mutex<BTreeSet<u64>>>;
 
 /// The delay between announcements.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The addresses that members have announced: Raft id to (address in the log at the time, announced address).
 #[derive(Debug, Default)]
@@ -59,8 +59,8 @@ impl AddressOverrides {
     }
 }
 
-/// Announces this node's address repeatedly, because a peer that restarts forgets it. Returns when a peer reports that
-/// this node was removed.
+/// Announces this node's address repeatedly, because a peer that restarts forgets it. Returns when a peer rejects this
+/// node. `asked` is notified after each round.
 ///
 /// The responses list the members that joined or moved while this node was down. One of them may be the leader, without
 /// which the log never opens.
@@ -69,15 +69,15 @@ pub(super) async fn announce(
     member: &Member,
     peers: &watch::Sender<Vec<Peer>>,
     answering: &Answering,
-) {
+    asked: &Notify,
+) -> Rejection {
     loop {
         let known = peers.borrow().clone();
         match announce_once(identity, member, &known, answering).await {
-            AnnounceOutcome::Removed => return,
-            AnnounceOutcome::Members(members) => {
-                peers.send_if_modified(|peers| merge_peers(peers, members));
-            }
-        }
+            Ok(members) => peers.send_if_modified(|peers| merge_peers(peers, members)),
+            Err(rejection) => return rejection,
+        };
+        asked.notify_one();
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
     }
 }
@@ -94,52 +94,50 @@ fn merge_peers(known: &mut Vec<Peer>, responses: Vec<Peer>) -> bool {
     *known != before
 }
 
-/// The peers' response to an announcement.
+/// Why a peer does not take this node as it is.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum AnnounceOutcome {
-    /// This node was removed from the cluster.
+pub(super) enum Rejection {
     Removed,
-    /// The other members, as listed by the peers that responded.
-    Members(Vec<Peer>),
+    /// A forced quorum has replaced the log.
+    LogReplaced,
 }
 
-/// Announces this node's address to all `peers`, once.
+/// Announces this node's address to all `peers`, once. Returns the other members, as listed by those that responded.
 pub(super) async fn announce_once(
     identity: &Identity,
     member: &Member,
     peers: &[Peer],
     answering: &Answering,
-) -> AnnounceOutcome {
+) -> Result<Vec<Peer>, Rejection> {
+    // A rejection does not wait for the peers that are down.
+    let lists = try_join_all(peers.iter().map(|peer| announce_to(identity, member, peer, answering))).await?;
+    Ok(lists.concat())
+}
+
+async fn announce_to(
+    identity: &Identity,
+    member: &Member,
+    peer: &Peer,
+    answering: &Answering,
+) -> Result<Vec<Peer>, Rejection> {
     let request = PeerRequest::Moved { raft: member.raft, address: member.address.clone() };
-    let ask = async |peer: &Peer| {
-        let response = call(identity, &peer.address, &request).await;
-        // One that is starting too refuses with EAGAIN.
-        if response.as_ref().is_err_and(|refusal| matches!(refusal.code, Code::HostDown | Code::TimedOut)) {
-            answering.lock().remove(&peer.raft);
-        } else {
-            answering.lock().insert(peer.raft);
-        }
-        response
-    };
-    let responses = peers.iter().map(async |peer| match ask(peer).await {
-        Ok(PeerResponse::Removed) if confirm_removal(identity, &peer.address, member).await => AnnounceOutcome::Removed,
-        Ok(PeerResponse::Noted { peers }) => AnnounceOutcome::Members(peers),
-        Ok(_other) => AnnounceOutcome::Members(Vec::new()),
+    let response = call(identity, &peer.address, &request).await;
+    // One that is starting too refuses with EAGAIN.
+    if response.as_ref().is_err_and(|refusal| matches!(refusal.code, Code::HostDown | Code::TimedOut)) {
+        answering.lock().remove(&peer.raft);
+    } else {
+        answering.lock().insert(peer.raft);
+    }
+    match response {
+        Ok(PeerResponse::Removed) if confirm_removal(identity, &peer.address, member).await => Err(Rejection::Removed),
+        Ok(PeerResponse::Rejoin) => Err(Rejection::LogReplaced),
+        Ok(PeerResponse::Noted { peers }) => Ok(peers),
+        Ok(_other) => Ok(Vec::new()),
         Err(why) => {
             blixard_util::debug!(to = %peer.address, %why, "cannot announce this node's address");
-            AnnounceOutcome::Members(Vec::new())
+            Ok(Vec::new())
         }
-    });
-    let outcome = join_all(responses).await;
-    if outcome.contains(&AnnounceOutcome::Removed) {
-        return AnnounceOutcome::Removed;
     }
-    AnnounceOutcome::Members(
-        outcome
-            .into_iter()
-            .flat_map(|outcome| if let AnnounceOutcome::Members(members) = outcome { members } else { Vec::new() })
-            .collect(),
-    )
 }
 
 /// Confirms a reported removal. The report is based on the Raft id, which also changes when a node rejoins with an

@@ -2,8 +2,8 @@
 
 use super::{ServeError, StartOptions, cert_renewal, peer_service};
 use blixard_cluster::bootstrap::{self, ClusterError, Joiner};
-use blixard_cluster::ca;
 use blixard_cluster::member_file::{self, Member, MemberError};
+use blixard_cluster::{ca, force_quorum};
 use blixard_config::{Config, ConfigSource};
 use blixard_engine::DataDir;
 use blixard_engine_state::STATE_FORMAT_MIN;
@@ -16,6 +16,7 @@ const TOKEN_FROM_STDIN: &str = "-";
 /// Loads the member file, or joins a cluster if there is none. Also applies a change of the advertised address.
 pub(super) async fn load_or_join(config: &Config, data_dir: &Path, start: &StartOptions) -> Result<Member, ServeError> {
     member_file::finish_set_aside(data_dir)?;
+    force_quorum::check_not_interrupted(data_dir).map_err(ClusterError::Refused)?;
     let mut member = match (Member::read(data_dir), &start.join) {
         (Err(MemberError::Missing(_)), Some(token)) => return join(config, data_dir, start, token).await,
         (member, _) => member?,

@@ -51,8 +51,9 @@ pub enum ServeError {
     Engine(blixard_engine::EngineFailure),
     /// The node was removed from the cluster.
     #[error(
-        "this node has been removed from the cluster, and its VMs and jobs have been stopped; to add it again, \
-         create a new invitation"
+        "this node has been removed from the cluster, and its VMs and jobs have been stopped; their disks stay \
+         in its data directory; to join again, run 'blixard node forget NAME' on a member if that still lists this \
+         node, then 'blixard cluster invite' there, and 'blixard cluster join TOKEN --advertise HOST' here"
     )]
     Removed,
     /// An essential task ended.

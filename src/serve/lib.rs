@@ -29,6 +29,7 @@ mod membership_sync;
 mod node;
 mod open;
 mod peer_service;
+mod peer_watch;
 mod rejoin;
 mod shutdown;
 mod sign_on;
@@ -42,6 +43,7 @@ pub use error::ServeError;
 pub use peer_service::bind_addresses;
 pub use shutdown::power_off_guests;
 
+use address_change::Rejection;
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_engine::DataDir;
@@ -62,6 +64,8 @@ use std::time::Duration;
 
 /// The delay before the process re-executes itself.
 const REEXEC_DELAY: Duration = Duration::from_millis(500);
+/// How long a start waits for peers that do not answer, in case one of them knows that this node was dropped.
+const FIRST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The tasks that stop last. Without the first two, which carry the log between nodes, the node could neither announce
 /// its shutdown nor receive the response. Guests depend on the lease while they power off.
 const TASKS_STOPPED_LAST: &[&str] = &["peers", "follow", "lease"];
@@ -228,11 +232,19 @@ async fn open_log(
             false => open::as_member(config, data_dir, &member, peer_service, start).await,
         }
     };
-    let opened = tokio::select! {
-        opened = opening => opened?,
-        () = address_change::announce(&peer_service.identity, &member, &peer_service.peers, answering) => {
-            return Err(decommission_node(config, data_dir.path()).await);
-        }
+    // Two dropped voters have a quorum of their own, with which they would start VMs that run elsewhere by now.
+    let asked = tokio::sync::Notify::new();
+    let first_answers = async {
+        let _answered = tokio::time::timeout(FIRST_ANSWERS_TIMEOUT, asked.notified()).await;
+        Ok(())
+    };
+    let announcing = address_change::announce(&peer_service.identity, &member, &peer_service.peers, answering, &asked);
+    let (opened, ()) = tokio::select! {
+        opened = futures::future::try_join(opening, first_answers) => opened?,
+        rejection = announcing => return Err(match rejection {
+            Rejection::Removed => decommission_node(config, data_dir.path()).await,
+            Rejection::LogReplaced => rejoin::abandon_replaced_store(data_dir.path()),
+        }),
     };
     Ok((member, opened))
 }

@@ -1,7 +1,7 @@
 //! Membership synchronization: keeps the member file in step with the state and, on the leader, reconciles Raft's
 //! membership with the state, one change at a time.
 
-use super::address_change::{self, AddressOverrides, AnnounceOutcome};
+use super::address_change::AddressOverrides;
 use super::archive_transfer::ArchiveClient;
 use super::error::NodeExitReason;
 use super::peer_service::peers_of;
@@ -188,19 +188,11 @@ impl MembershipSync {
         }
     }
 
-    /// After a period without entries, checks whether this node is stuck or has been removed.
+    /// After a period without entries, checks whether this node is stuck.
     async fn check_stall(&self, changes: &mut ChangeWatch) -> Result<(), String> {
         let seen = changes.newest();
-        let Ok(newest) = self.log.newest().await else {
-            // The node may have been removed while it was partitioned, in which case no member sends it anything.
-            let peers = self.peers.borrow().clone();
-            return match address_change::announce_once(&self.identity, &self.member, &peers, &Arc::default()).await {
-                AnnounceOutcome::Removed => {
-                    Err(self.record_exit(NodeExitReason::Removed, "this node has been removed from the cluster"))
-                }
-                AnnounceOutcome::Members(_) => Ok(()),
-            };
-        };
+        // Without a quorum, `PeerWatch` finds out why.
+        let Ok(newest) = self.log.newest().await else { return Ok(()) };
         // A worker switches to another member by itself.
         if newest <= seen || self.store.is_none() {
             return Ok(());

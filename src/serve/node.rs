@@ -10,6 +10,7 @@ use super::error::NodeExitReason;
 use super::ingress::{Certificates, Relay};
 use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
+use super::peer_watch::PeerWatch;
 use super::tasks::start_vital;
 use super::tasks::{NO_RESTART, start_once};
 use super::{ServeError, cluster_keys, connectivity, disk_fetch, disk_space, rejoin, shutdown};
@@ -24,6 +25,7 @@ use blixard_engine_services::images::ImageStore;
 use blixard_engine_services::inputs::InputStore;
 use blixard_engine_services::secrets::KeyStore;
 use blixard_engine_state::{Command, NodeId, Principal};
+use blixard_fs::Outage;
 use blixard_fs_fuse::FuseMount;
 use blixard_fs_tree::Tree;
 use blixard_text::{Code, Dial};
@@ -33,6 +35,7 @@ use futures::TryFutureExt;
 use std::io::Write;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// A node whose log is open.
@@ -123,6 +126,7 @@ impl NodeRuntime<'_> {
         let NodeRuntime { config, data_dir, supervisor, .. } = *self;
         let (engine, node) = (self.engine, NodeId(self.member.node));
         self.start_membership_sync(peer_service)?;
+        let outage = self.start_peer_watch(peer_service)?;
         self.start_ca_key_fetcher(peer_service)?;
         self.watch_disk_space()?;
         self.store.map_or(Ok(()), |log| connectivity::start(supervisor, engine.clone(), log.clone()))?;
@@ -189,6 +193,7 @@ impl NodeRuntime<'_> {
         supervisor.start("images", RestartPolicy::VITAL, follow_images).map_err(ServeError::Failed)?;
         let server =
             blixard_fs::Server::new(engine.clone(), Arc::new(agent.clone()), node, ca::node_identity(data_dir));
+        server.set_outage(outage);
         server.set_loaded_identity(peer_service.identity.clone());
         server.set_image_store(self.start_image_store(&agent, sandbox_ids)?);
         server.set_input_store(inputs.clone());
@@ -286,6 +291,25 @@ impl NodeRuntime<'_> {
         let policy = RestartPolicy { mode: RestartMode::Transient, ..RestartPolicy::VITAL };
         let start = move |stop: CancellationToken| fetcher.clone().await_key(stop);
         self.supervisor.start("authority", policy, start).map_err(ServeError::Failed)
+    }
+
+    fn start_peer_watch(&self, peer_service: &PeerService) -> Result<watch::Receiver<Option<Outage>>, ServeError> {
+        let (outage, receiver) = watch::channel(None);
+        let peer_watch = PeerWatch {
+            engine: self.engine.clone(),
+            data_dir: self.data_dir.to_owned(),
+            member: self.member.clone(),
+            identity: peer_service.identity.clone(),
+            peers: peer_service.peers.clone(),
+            outage,
+            exit_reason: self.exit_reason.clone(),
+        };
+        let start = move |stop: CancellationToken| {
+            let running = peer_watch.clone().run();
+            async move { stop.run_until_cancelled(running).await.unwrap_or(Ok(())) }
+        };
+        self.supervisor.start("peer-watch", NO_RESTART, start).map_err(ServeError::Failed)?;
+        Ok(receiver)
     }
 
     fn start_membership_sync(&self, peer_service: &PeerService) -> Result<(), ServeError> {

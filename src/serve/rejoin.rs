@@ -8,7 +8,7 @@ use super::ServeError;
 use super::decommission::decommission_node;
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
-use blixard_engine_log::raft::{LOG_FILE_NAMES, log_exists, store_secret};
+use blixard_engine_log::raft::{LOG_FILE_NAMES, REJOIN_MARKER, log_exists, store_secret};
 use blixard_ninep::identity::Identity;
 use blixard_peers::Peer;
 use blixard_peers::rpc::{PeerRequest, PeerResponse, call};
@@ -16,8 +16,6 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The file in the log directory that marks the store as unusable. It holds the reason.
-const MARKER_FILE: &str = "rejoin";
 /// The directory name prefix of a store that was set aside. Its Raft id follows.
 const ASIDE_PREFIX: &str = "aside-";
 /// The number of old stores that are kept.
@@ -31,16 +29,21 @@ pub(super) fn abandon_store(data_dir: &Path, reason: String) -> ServeError {
     if Member::read(data_dir).is_ok_and(|member| member.worker) {
         return ServeError::Restart(reason);
     }
-    match blixard_util::disk_reserve::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n")) {
+    match blixard_util::disk_reserve::write(data_dir.join("log").join(REJOIN_MARKER), format!("{reason}\n")) {
         Ok(()) => ServeError::StaleStore(reason),
         Err(error) => ServeError::Io("cannot mark the store as unusable", error),
     }
 }
 
+/// Follows a peer's answer that a forced quorum has replaced the log.
+pub(super) fn abandon_replaced_store(data_dir: &Path) -> ServeError {
+    abandon_store(data_dir, "another node has made itself the only voter, with a new log".to_owned())
+}
+
 /// Whether this node must rejoin: its store is marked unusable, or was created and is now missing.
 pub(super) fn is_needed(data_dir: &Path, member: &Member) -> bool {
     let log = data_dir.join("log");
-    log.join(MARKER_FILE).exists() || (member.formed && !log_exists(&log))
+    log.join(REJOIN_MARKER).exists() || (member.formed && !log_exists(&log))
 }
 
 /// Requests a new Raft id until a peer grants one, then sets the old store aside.
@@ -65,7 +68,7 @@ pub(super) async fn rejoin(
         }
         blixard_util::warn!(
             "this node's store is unusable, and no majority of the other members responds; waiting for them; if the \
-             majority is lost for good, 'blixard cluster restore' creates a new cluster from a member's data directory"
+             majority is lost for good, run 'blixard cluster force-quorum' on a voter with an intact store"
         );
         tokio::time::sleep(RETRY_DELAY).await;
     };
@@ -76,7 +79,7 @@ pub(super) async fn rejoin(
     member.write(data_dir)?;
     // Remove the marker last. After a crash before this point, the next start requests an id again, and never runs
     // under the old id without its store.
-    match std::fs::remove_file(log.join(MARKER_FILE)) {
+    match std::fs::remove_file(log.join(REJOIN_MARKER)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(ServeError::Io("cannot remove the rejoin marker", error));
         }

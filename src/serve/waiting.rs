@@ -8,6 +8,7 @@ use super::peer_service::PeerService;
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_ninep::client::STARTING;
+use blixard_peers::Peer;
 use blixard_text::Dial;
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -51,9 +52,9 @@ fn describe(member: &Member, answering: &BTreeSet<u64>) -> String {
     let mut silent = Vec::new();
     for peer in member.peers.iter().filter(|peer| !answering.contains(&peer.raft)) {
         match member.voters.iter().find(|voter| voter.raft == peer.raft) {
-            Some(voter) => silent.push(voter.name.as_str()),
+            Some(voter) => silent.push(name_and_address(&voter.name, peer)),
             // An older release has recorded only the addresses, of all members.
-            None if member.voters.is_empty() => silent.push(&peer.address),
+            None if member.voters.is_empty() => silent.push(peer.address.clone()),
             None => {}
         }
     }
@@ -64,10 +65,18 @@ fn describe(member: &Member, answering: &BTreeSet<u64>) -> String {
              and give it --advertise if its address has changed"
         );
     }
+    format!("{STARTING}: {}", no_quorum(name, &silent))
+}
+
+pub(super) fn name_and_address(name: &str, peer: &Peer) -> String {
+    format!("{name} at {}", peer.address)
+}
+
+pub(super) fn no_quorum(name: &str, silent_voters: &[String]) -> String {
     format!(
-        "{STARTING}: {name} has no quorum, and waits for the voters {}; start them, or if they are gone for good, see \
-         'A lost majority' in docs/backups/recovery.md",
-        silent.join(", ")
+        "{name} has no quorum, and waits for the voters {}; start them, or if they are gone for good, stop the daemon \
+         of a remaining voter, and run 'blixard cluster force-quorum' there",
+        silent_voters.join(", ")
     )
 }
 
@@ -75,7 +84,6 @@ fn describe(member: &Member, answering: &BTreeSet<u64>) -> String {
 mod tests {
     use super::*;
     use blixard_cluster::member_file::Voter;
-    use blixard_peers::Peer;
 
     #[test]
     fn only_the_silent_voters_of_a_missing_majority_are_named() {
@@ -85,7 +93,7 @@ mod tests {
         assert!(text(&member, &[4]).contains("voters host2!5640, host3!5640;"));
         member.voters =
             [(1, "alpha"), (2, "beta"), (3, "gamma")].map(|(raft, name)| Voter { raft, name: name.to_owned() }).into();
-        assert!(text(&member, &[]).contains("voters beta, gamma;"));
+        assert!(text(&member, &[]).contains("voters beta at host2!5640, gamma at host3!5640;"));
         assert!(text(&member, &[2]).contains("is catching up"));
     }
 }

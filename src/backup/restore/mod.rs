@@ -59,10 +59,15 @@ impl RestoreVm {
     /// Has the plan's node do the work.
     async fn request(&self, client: &Cluster, plan: &str) -> Result<(), Failure> {
         if self.missing {
-            return Err(Failure::InvalidArguments(
-                "--missing needs a directory, not --plan; to bring back the VMs of a lost node from the plans, run \
-                 'blixard node recover NODE'",
-            ));
+            let nodes: Vec<blixard_client::view::Node> = client.list("nodes").await?;
+            let mut message = format!(
+                "--missing needs a directory, not --plan; run it on the plan's node, with the dir= that 'blixard plan \
+                 show {plan}' prints"
+            );
+            if let Some(lost) = nodes.iter().find(|node| node.state.to_string() == "lost") {
+                message += &format!("; for the VMs of a lost node, run 'blixard node recover {}'", lost.name);
+            }
+            return Err(Failure::Object(message));
         }
         if self.list {
             return cat(client, &[format!("backups/{plan}/list")]).await;

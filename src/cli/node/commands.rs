@@ -2,20 +2,23 @@
 
 use crate::doctor;
 use crate::settings::{self, data_dir_and_name, load_config};
-use blixard_cli::node_args::{AddArgs, CaCommand, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs, ServeArgs};
+use blixard_cli::node_args::{
+    AddArgs, CaCommand, ForceQuorumArgs, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs, ServeArgs,
+};
 use blixard_cli::{ConnectArgs, block_on};
 use blixard_client::view;
+use blixard_cluster::force_quorum::ForcedQuorum;
 use blixard_cluster::restore::{self, RestoreRequest};
 use blixard_cluster::{bootstrap, ca, key};
 use blixard_command::failure::{Failure, explained};
-use blixard_command::output::{exit_code, print, print_error, report, warn};
+use blixard_command::output::{confirm, exit_code, print, print_error, report, warn};
 use blixard_command::write;
 use blixard_config::ConfigFlags;
 use blixard_engine_state::rules::{RULES_CALLS, RULES_RISKS};
 use blixard_ninep::identity::Identity;
 use blixard_serve::StartOptions;
 use blixard_text::name;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -34,6 +37,7 @@ pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
         NodeCommand::Join(arguments) => exit_code(join(arguments)),
         NodeCommand::ExportKeys { out, data } => exit_code(export_keys(at, data, out.as_deref())),
         NodeCommand::Restore(arguments) => report(restore(&arguments)),
+        NodeCommand::ForceQuorum(arguments) => report(block_on(force_quorum(arguments))),
         NodeCommand::FetchBackups(arguments) => {
             exit_code(blixard_backup_plans::fetch(&arguments).map_err(|failure| failure.to_string()))
         }
@@ -114,6 +118,21 @@ fn restore(arguments: &RestoreArgs) -> Result<String, String> {
         key: arguments.key.as_deref(),
     };
     restore::run(request, || data_dir_and_name(&arguments.first)).map_err(|error| error.to_string())
+}
+
+async fn force_quorum(ForceQuorumArgs { data, host_off, yes }: ForceQuorumArgs) -> Result<String, String> {
+    let prepared = ForcedQuorum::prepare(&settings::data_dir(data)?, host_off).await;
+    let Some(forced) = prepared.map_err(|error| error.to_string())? else {
+        return Ok("this node is the only voter already; start its daemon\n".to_owned());
+    };
+    write!(std::io::stderr(), "{}", forced.consequences()).map_err(|error| error.to_string())?;
+    if !yes && !std::io::stdin().is_terminal() {
+        return Err("nothing was changed; make sure that their hosts are powered off, and add --yes".to_owned());
+    }
+    if !yes {
+        confirm("Are their hosts powered off?").map_err(|failure| failure.to_string())?;
+    }
+    forced.carry_out().await.map_err(|error| error.to_string())
 }
 
 fn ca_command(at: &ConnectArgs, command: CaCommand) -> ExitCode {

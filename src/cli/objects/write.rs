@@ -147,7 +147,11 @@ impl Verb {
             if wait_file.is_none() && directory.starts_with("nodes/") {
                 warn_of_remaining_vms(client, directory).await;
             }
-            return print_state().await;
+            let settled = print_state().await;
+            if matches!(settled, Err(Failure::DrainUnfinished(_))) {
+                name_what_stays(client, directory).await;
+            }
+            return settled;
         }
         let mut call = write::call(client, directory, line).await?;
         if let Err(failure) = print_state().await {
@@ -159,6 +163,13 @@ impl Verb {
         let outcome = with_spinner(&format!("waiting for {object}"), timeout(limit, warnings::wait(&mut call))).await;
         let timed_out = format!("timed out: the change is recorded, but {object} does not have it yet; see its status");
         Ok(outcome.map_err(|_| Failure::Object(timed_out))??)
+    }
+}
+
+async fn name_what_stays(client: &Cluster, directory: &str) {
+    let Ok(status) = client.read(&format!("{directory}/status")).await else { return };
+    for line in String::from_utf8_lossy(status.as_ref()).lines().filter(|line| line.starts_with("stays ")) {
+        blixard_command::output::print_error(line);
     }
 }
 

@@ -12,12 +12,15 @@ use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print, print_error, warn};
 use blixard_command::text::quote_attribute;
 use blixard_command::write;
-use blixard_text::{Code, name};
+use blixard_text::{Code, name, size};
 use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The sizes of stock cloud images, which their own system nearly fills.
+const CLOUD_IMAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 30..=6 << 30;
 
 #[derive(Debug, Clone, Args)]
 pub struct Launch {
@@ -49,7 +52,8 @@ pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure
         return Err(Failure::Vm(format!("{}; {}", refusal.message, image::import_advice(client, &new.image).await)));
     }
     let mut spec = spec_line(client, launch, &new).await?;
-    let is_iso = is_iso(client, &new.image).await;
+    let image: view::Image = client.view(&format!("images/{}", new.image)).await.unwrap_or_default();
+    let is_iso = image.format.as_deref() == Some("iso");
     // Most installers use no serial console.
     if is_iso && new.values("display").is_empty() && is_supported(client).await.unwrap_or_default() {
         spec.insert_str(0, "display=vnc ");
@@ -65,6 +69,7 @@ pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure
     }
     print(format!("{id}\n").as_bytes())?;
     warn_of_host(client, &vm).await;
+    note_small_disk(&image, &new);
     if launch.no_wait {
         return Ok(());
     }
@@ -108,9 +113,20 @@ async fn warn_of_host(client: &Cluster, vm: &Vm) {
     }
 }
 
-async fn is_iso(client: &Cluster, image: &str) -> bool {
-    let image: view::Image = client.view(&format!("images/{image}")).await.unwrap_or_default();
-    image.format.as_deref() == Some("iso")
+/// The default stays the image's size, because a quota counts the whole disk.
+fn note_small_disk(image: &view::Image, new: &NewVm) {
+    let is_disk_image = image.firmware.is_some() && image.digest.is_none() && image.format.as_deref() != Some("iso");
+    if let Some(bytes) = image.virtual_size.filter(|bytes| CLOUD_IMAGE_BYTES.contains(bytes))
+        && is_disk_image
+        && new.values("disk").is_empty()
+    {
+        print_error(format!(
+            "note: the disk is only as large as its image, {}; for more room, give disk=20G, or run 'blixard set {} \
+             disk=20G'",
+            size::readable(bytes),
+            new.name
+        ));
+    }
 }
 
 /// The line for `vms/new`.

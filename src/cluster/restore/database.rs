@@ -10,21 +10,21 @@ use std::path::Path;
 
 /// What the source has of the database. The default is nothing, as before the rules that introduced it.
 #[derive(Default)]
-pub(super) struct SourceDatabase {
+pub(crate) struct SourceDatabase {
     copy: Option<(DatabaseHeader, Box<dyn Read + Send>)>,
     /// The records that follow the copy.
-    pub(super) records: Vec<Records>,
+    pub(crate) records: Vec<Records>,
 }
 
 impl SourceDatabase {
     /// `file` is positioned at the database's first byte.
-    pub(super) fn in_file(header: DatabaseHeader, file: File) -> SourceDatabase {
+    pub(crate) fn in_file(header: DatabaseHeader, file: File) -> SourceDatabase {
         SourceDatabase { copy: Some((header, Box::new(file))), records: Vec::new() }
     }
 
     /// The database of a stopped node, and the records that only its log has. The text, if any, says why the
     /// result lacks records.
-    pub(super) async fn in_data_dir(
+    pub(crate) async fn in_data_dir(
         data_dir: &Path,
         replayed: &OfflineState,
     ) -> Result<(SourceDatabase, Option<String>), StoreError> {
@@ -50,12 +50,12 @@ impl SourceDatabase {
         Ok((SourceDatabase { copy: exported.ok(), records }, loss))
     }
 
-    pub(super) fn bytes(&self) -> Option<u64> {
+    pub(crate) fn bytes(&self) -> Option<u64> {
         self.copy.as_ref().map(|(header, _)| header.bytes)
     }
 
     /// Makes it the database of this data directory. One that is already there is set aside.
-    pub(super) async fn install(self, data_dir: &Path, position: Position) -> Result<(), StoreError> {
+    pub(crate) async fn install(self, data_dir: &Path, position: Position) -> Result<(), StoreError> {
         let store = SqliteStore::new(data_dir);
         let copy = match self.copy {
             Some((header, contents)) => Some(stage(&store, header, contents).await?),

@@ -3,7 +3,7 @@
 //! The CA and the Raft members' secret are new, so nodes of the old cluster cannot connect by mistake. An unusable
 //! backup is rejected before anything is written.
 
-mod database;
+pub(crate) mod database;
 
 use super::bootstrap::{ClusterError, bootstrap_ca, check_no_cluster, hosts_of};
 use super::ca::CaError;

@@ -72,7 +72,9 @@ impl BootWarning {
             BootWarning::NoUefiLoader => {
                 "no bootable device: UEFI found no boot loader, and waits on the console; start the loader there, as \
                  with 'fs0:\\EFI\\NAME\\grubx64.efi' or the menu's 'Boot From File'; if the console says 'Access Denied', \
-                 Secure Boot has refused the loader's signature; if the disk needs a BIOS, set firmware=bios"
+                 Secure Boot has refused the loader's signature, as Debian's firmware does with Microsoft's of 2023: \
+                 stop the VM, set secure-boot=no, and copy /usr/share/OVMF/OVMF_VARS_4M.fd to its efivars; if the disk \
+                 needs a BIOS, set firmware=bios"
             }
             BootWarning::IdleBootSector => {
                 "no bootable device: the disk has partitions, but its boot sector loads no system; to run an installer \

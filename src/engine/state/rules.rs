@@ -317,5 +317,13 @@ decisions! {
         reports_early_check_failures,
         /// `undo-recovery` asks the VM's plans for a new backup.
         saves_after_undo,
+        /// The backups on a removed node no longer count, even if another node takes its name.
+        forgets_backups_of_removed_nodes,
+        /// A node remembers the VMs that it had when its drain began.
+        records_drained_vms,
+        /// A stopped VM loses the error of a recovery that it no longer waits for.
+        clears_errors_of_dropped_recoveries,
+        /// A node's `cpu-ratio=` can be removed.
+        removes_cpu_ratios,
     }
 }

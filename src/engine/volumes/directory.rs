@@ -19,6 +19,8 @@ use std::sync::Arc;
 pub const NAMED_DIR: &str = "volumes";
 /// The sticky bit marks a directory that must stay closed to other users.
 const RESTRICTED_MODE: u32 = 0o1710;
+/// The label in a directory that was set aside.
+const FORMER_LABEL_FILE: &str = "disk.of.former";
 const SETTLE_READS_MAX: usize = 100;
 /// The prefix of the TPM state of a migration's target.
 const INCOMING_TPM: &str = "tpm.incoming-";
@@ -340,11 +342,36 @@ pub fn holds_data(directory: &Path) -> io::Result<bool> {
     Ok(names_in(directory)?.iter().any(|name| is_data(name)))
 }
 
-/// Moves a VM's whole directory aside, without its label. It blocks.
+/// Moves a VM's whole directory aside. Its label gets another name, so that an operator can give the disk to any VM.
+/// It blocks.
 pub fn set_directory_aside(directory: &Path) -> io::Result<()> {
     let aside = unused_aside_path(directory)?;
     fs::rename(directory, &aside)?;
-    remove_if_exists(&aside.join(LABEL_FILE))
+    ignore_missing(fs::rename(aside.join(LABEL_FILE), aside.join(FORMER_LABEL_FILE)))
+}
+
+/// Undoes [`set_directory_aside`] for the newest copy of the VM that was created at this time, if there is one and its
+/// place is free. It blocks.
+pub fn take_directory_back(directory: &Path, vm_created: u64) -> Result<()> {
+    if !names_in(directory)?.is_empty() {
+        return Ok(());
+    }
+    let parent = directory.parent().unwrap_or(directory);
+    let mut copies = Vec::new();
+    for aside in names_in(parent)?.into_iter().map(|name| parent.join(name)) {
+        if aside.with_extension("") == directory
+            && let Labelled::As(label) = Labelled::parse(&read_small(&aside.join(FORMER_LABEL_FILE))?)
+            && label.vm_created == vm_created
+        {
+            copies.push((label, aside));
+        }
+    }
+    let Some((label, aside)) = copies.into_iter().max_by_key(|(label, _)| label.disk) else { return Ok(()) };
+    atomic_file::replace(&aside.join(LABEL_FILE), 0o644, label.to_string().as_bytes())?;
+    fs::rename(&aside, directory)?;
+    sync(parent)?;
+    blixard_util::info!(aside = %aside.display(), "took back a disk that was set aside");
+    Ok(remove_if_exists(&directory.join(FORMER_LABEL_FILE))?)
 }
 
 /// The first unused name of the form `NAME.removed-N`.

@@ -27,6 +27,7 @@ pub use chunks::ChunkSet;
 pub use dir::DirDriver;
 pub use directory::{
     Companion, NAMED_DIR, Place, VolumeRef, create_searchable, holds_data, markers_dir, names_in, set_directory_aside,
+    take_directory_back,
 };
 pub use error::{Result, VolumeError};
 pub use label::{LABEL_FILE, Label, Labelled};

@@ -10,6 +10,7 @@ use super::truncations::Truncations;
 use crate::access::confinement::with_vm_names;
 use crate::access::open_quota::OpenQuota;
 use crate::forward::peer_pool::PeerPool;
+use crate::nodes::health::Outage;
 use blixard_engine::local::backup_job::PlanRequest;
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_services::images::ImageStore;
@@ -25,7 +26,7 @@ use futures::future::{BoxFuture, join_all};
 use std::any::{Any, type_name};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The tree over an engine and its host. Clones share the same state.
@@ -40,6 +41,7 @@ struct ServerShared {
     node: NodeId,
     identity: PathBuf,
     loaded_identity: OnceLock<Arc<Identity>>,
+    outage: OnceLock<watch::Receiver<Option<Outage>>>,
     errors: RecentErrors,
     open_quota: OpenQuota,
     peer_pool: PeerPool,
@@ -90,6 +92,7 @@ impl Server {
             node,
             identity,
             loaded_identity: OnceLock::new(),
+            outage: OnceLock::new(),
             errors: RecentErrors::default(),
             open_quota: OpenQuota::default(),
             peer_pool: PeerPool::default(),
@@ -113,6 +116,16 @@ impl Server {
 
     pub(crate) fn loaded_identity(&self) -> Option<&Identity> {
         self.0.loaded_identity.get().map(Arc::as_ref)
+    }
+
+    /// Lets the status files say why there is no quorum. Only the first call has an effect.
+    pub fn set_outage(&self, outage: watch::Receiver<Option<Outage>>) {
+        self.0.outage.get_or_init(|| outage);
+    }
+
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        let outage = self.0.outage.get()?.borrow().clone()?;
+        (!self.engine().health().quorum).then_some(outage)
     }
 
     /// A warning if this node's certificate or the CA's expires soon.

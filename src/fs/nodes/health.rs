@@ -1,24 +1,59 @@
 //! `nodes/NAME/health`, and the summary of all nodes in `/status`.
 
-use super::{liveness, node};
+use super::node;
 use crate::core::table::RequestContext;
-use blixard_engine_state::{HealthState, NodePart, State, Vm};
+use blixard_engine_state::{HealthState, Node, NodeId, NodePart, State, Vm};
 use blixard_text::{Refusal, kv::KeyValues};
+use std::collections::BTreeSet;
 
 /// The reasons share one line of `/status`.
 const REASONS_MAX: usize = 4;
 
+/// What a node without a quorum has found out by dialling the members. Its state says only how they were before.
+#[derive(Debug, Clone)]
+pub struct Outage {
+    pub silent: BTreeSet<NodeId>,
+    pub reason: String,
+}
+
+pub(crate) fn is_live(request: &RequestContext<'_>, node: &Node) -> bool {
+    node.is_live() && !request.server.outage().is_some_and(|outage| outage.silent.contains(&node.id))
+}
+
+/// The node's last known state.
+pub(super) fn liveness(request: &RequestContext<'_>, node: &Node) -> &'static str {
+    if node.lease.expired {
+        "lost"
+    } else if is_live(request, node) {
+        "up"
+    } else {
+        "down"
+    }
+}
+
+pub(super) fn of_node(request: &RequestContext<'_>, node: &Node) -> HealthState {
+    if is_live(request, node) { request.state.node_health(node) } else { HealthState::Unknown }
+}
+
+/// Follows "it is", for a node that is not live.
+fn absence(request: &RequestContext<'_>, node: &Node) -> String {
+    if node.is_dropped() {
+        return format!("dropped: recover its VMs, and then run 'blixard node forget {}'", node.name);
+    }
+    liveness(request, node).to_owned()
+}
+
 pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
-    let health = request.state.node_health(node);
+    let health = of_node(request, node);
     let text = KeyValues::new().line("health", health);
     let part_line = |text: KeyValues, part: &NodePart| match node.problems.iter().find(|found| found.part == *part) {
         Some(problem) => text.line(&part.to_string(), format!("{} {}", problem.state, problem.reason)),
         None => text.line(&part.to_string(), HealthState::Healthy),
     };
     let text = match health {
-        HealthState::Unknown if node.is_live() => text.line("reason", "upgrade every node first"),
-        HealthState::Unknown => text.line("reason", format!("it is {}", liveness(node))),
+        HealthState::Unknown if is_live(request, node) => text.line("reason", "upgrade every node first"),
+        HealthState::Unknown => text.line("reason", format!("it is {}", absence(request, node))),
         _ => NodePart::ALL.iter().fold(text, part_line),
     };
     Ok(text.print())
@@ -48,7 +83,10 @@ fn exposed_vms<'a>(request: &RequestContext<'a>) -> impl Iterator<Item = &'a Vm>
 
 /// Why the cluster is not healthy. Anonymous callers can read `/status`, but not the files that this quotes.
 pub(crate) fn reason(request: &RequestContext<'_>) -> Option<String> {
-    let mut reasons = reasons(request.state);
+    let mut reasons = match request.server.outage() {
+        Some(outage) => vec![outage.reason],
+        None => reasons(request),
+    };
     for vm in exposed_vms(request) {
         let subject = if request.reader().sees(request.state, vm.id) { vm.label() } else { "a VM".to_owned() };
         reasons.push(format!("{subject} would lose more than its max-loss="));
@@ -63,7 +101,8 @@ pub(crate) fn reason(request: &RequestContext<'_>) -> Option<String> {
     Some(reasons.join("; "))
 }
 
-fn reasons(state: &State) -> Vec<String> {
+fn reasons(request: &RequestContext<'_>) -> Vec<String> {
+    let state = request.state;
     let mut reasons = Vec::new();
     for node in state.nodes.iter() {
         if node.is_live() {
@@ -71,7 +110,7 @@ fn reasons(state: &State) -> Vec<String> {
                 node.problems.iter().map(|found| format!("node {}, {}: {}", node.name, found.part, found.reason)),
             );
         } else {
-            reasons.push(format!("node {} is {}", node.name, liveness(node)));
+            reasons.push(format!("node {} is {}", node.name, absence(request, node)));
         }
     }
     for storage in state.storages.iter() {

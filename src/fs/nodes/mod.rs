@@ -27,7 +27,7 @@ use blixard_engine_state::{
     Command, HealthState, Node, NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, ObjectKind, Permission,
 };
 use blixard_fs_tree::{Behaviour, Handle, OpenMode};
-use blixard_text::{Code, Refusal, columns::Table, kv::KeyValues, log_filter, percent, time::rfc3339};
+use blixard_text::{Code, Refusal, columns::Table, kv::KeyValues, log_filter, percent, time::rfc3339, yes_no};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
@@ -247,7 +247,12 @@ static VERBS: &[Verb] = &[
     verb!("demote", NodeVerb::Demote, "make this node a learner: it replicates the log but does not vote"),
     verb!("cordon", NodeVerb::Cordon, "place no more VMs here and restart none that has ended; running VMs stay"),
     verb!("drain", NodeVerb::Drain, "place no more VMs here and move the existing ones away, live if possible"),
-    verb!("undrain", NodeVerb::Undrain, "accept VMs again; ends a cordon or a drain"),
+    Verb {
+        name: "undrain",
+        attributes: &["return", "version", "id"],
+        help: "accept VMs again; ends a cordon or a drain; return=yes also migrates the VMs of its last drain back",
+        action: VerbAction::Command(undrain),
+    },
     verb!("uncordon", NodeVerb::Undrain, "same as undrain"),
     verb!("leave", NodeVerb::Leave, "drain this node, then remove it from the cluster"),
     verb!("remove", NodeVerb::Remove, "remove this node from the cluster; fails while VMs are placed on it"),
@@ -282,11 +287,28 @@ static VERBS: &[Verb] = &[
     },
 ];
 
+fn undrain(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let returns = attributes.parsed("return", yes_no::parse)?.unwrap_or_default();
+    let verb = if returns { NodeVerb::UndrainAndReturn } else { NodeVerb::Undrain };
+    Ok(Command::Node { node: NodeId(request.object), verb, conditions: attributes.conditions()? })
+}
+
+/// The empty text removes the ratio.
+fn parse_cpu_ratio(text: &str) -> Result<u32, Refusal> {
+    if text.is_empty() {
+        return Ok(0);
+    }
+    match percent::parse(text)? {
+        0 => Err(Refusal::invalid("invalid ratio: it must be between 10% and 10000%; an empty value removes it")),
+        ratio => Ok(ratio),
+    }
+}
+
 fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = NodeChanges {
         labels: attributes.parsed("labels", parse_labels)?,
         memory_percent: attributes.parsed("memory-ratio", percent::parse)?,
-        cpus_percent: attributes.parsed("cpu-ratio", percent::parse)?,
+        cpus_percent: attributes.parsed("cpu-ratio", parse_cpu_ratio)?,
         disk_percent: attributes.parsed("disk-ratio", percent::parse)?,
     };
     if changes == NodeChanges::default() {
@@ -346,15 +368,6 @@ fn local_status(request: &RequestContext<'_>, mut text: KeyValues) -> KeyValues 
         }
     }
     text
-}
-
-/// The node's last known state: up, down after a clean shutdown, or lost.
-pub(super) fn liveness(node: &Node) -> &'static str {
-    match (node.lease.expired, node.up) {
-        (true, _) => "lost",
-        (false, true) => "up",
-        (false, false) => "down",
-    }
 }
 
 /// Sessions are local to each node, so the open is forwarded to it.

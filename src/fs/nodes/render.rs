@@ -1,11 +1,11 @@
 //! Renders a node's `status`, `spec`, `json` and its row in `list`.
 
-use super::{liveness, local_status, node};
+use super::{health, local_status, node};
 use crate::core::json;
 use crate::core::table::RequestContext;
 use crate::core::views::{build, keyword, non_empty, owned, word_list};
 use blixard_api::view;
-use blixard_engine_state::{Lease, Node, NodeScheduleState, State};
+use blixard_engine_state::{Lease, Node, NodeScheduleState};
 use blixard_text::{Refusal, attrs::quote, columns::Table, comma_list, kv::KeyValues, percent, size, time::rfc3339};
 
 /// One line of attributes.
@@ -20,7 +20,8 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 /// The replicated state of the node, without `local`.
-fn view(state: &State, node: &Node) -> view::Node {
+fn view(request: &RequestContext<'_>, node: &Node) -> view::Node {
+    let state = request.state;
     let allocated = state.scheduler.allocated(node.id);
     let problems = node.problems.iter().map(|problem| {
         build!(view::Problem {
@@ -32,8 +33,8 @@ fn view(state: &State, node: &Node) -> view::Node {
     build!(view::Node {
         id: node.id.0,
         name: node.name.clone(),
-        state: liveness(node).into(),
-        health: keyword(state.node_health(node)),
+        state: health::liveness(request, node).into(),
+        health: keyword(health::of_node(request, node)),
         version: node.version,
         role: keyword(node.role),
         raft_id: node.raft.0,
@@ -70,7 +71,7 @@ fn view(state: &State, node: &Node) -> view::Node {
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let mut view = view(request.state, node(request)?);
+    let mut view = view(request, node(request)?);
     // The agent reports its host as lines, whose keys vary.
     let local = local_status(request, KeyValues::new()).print();
     if !local.is_empty() {
@@ -81,7 +82,7 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
-    let view = view(request.state, node);
+    let view = view(request, node);
     let mut text = KeyValues::new()
         .line("id", view.id)
         .line("name", view.name)
@@ -172,7 +173,7 @@ pub(super) fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
         "health",
     ]);
     for node in request.state.nodes.iter() {
-        let view = view(request.state, node);
+        let view = view(request, node);
         table.row([
             view.name,
             view.id.to_string(),

@@ -75,7 +75,7 @@ pub(super) fn fork_verb(request: &RequestContext<'_>, attributes: &Attributes<'_
 
 fn fork_command(source: VmId, snapshot: &str, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let mut changes = Box::<SpecChanges>::default();
-    VmSpec::ATTRIBUTES.parse_given(&mut changes, attributes.all())?;
+    changes.parse(attributes.all())?;
     let verb = VmVerb::Fork { snapshot: parse_name(snapshot)?, name: attributes.parsed("name", parse_name)?, changes };
     Ok(Command::Vm { vm: source, verb, conditions: attributes.conditions()? })
 }
@@ -88,7 +88,7 @@ pub(crate) fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> 
     if let Some((added, disk)) = added.zip(attrs.iter_mut().find(|attr| attr.key == "disk")) {
         disk.value = Some(added.to_owned());
     }
-    VmSpec::ATTRIBUTES.parse_given(&mut changes, &attrs)?;
+    changes.parse(&attrs)?;
     changes.parse_list_edits(&attrs)?;
     if !request.state.rules().compares_removed_values() {
         changes.ignore_removed_values();

@@ -246,7 +246,7 @@ pub fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr>
 
 /// The members that have an address, except the node `own`.
 pub(super) fn peers_of(state: &State, own: u64) -> Vec<Peer> {
-    let is_member = |node: &&Node| node.role != NodeRole::Worker && !node.address.is_empty();
+    let is_member = |node: &&Node| node.role != NodeRole::Worker && !node.address.is_empty() && !node.is_dropped();
     let others = state.nodes.iter().filter(|node| node.id.0 != own).filter(is_member);
     others.map(|node| Peer { raft: node.raft.0, address: node.address.clone() }).collect()
 }

@@ -6,6 +6,7 @@ use super::join::join;
 use super::{OpenLog, ServiceState, peers_of};
 use crate::cluster_keys;
 use blixard_cluster::{bootstrap, ca};
+use blixard_engine_state::node::Exclusion;
 use blixard_engine_state::{Command, Node, Principal, RaftId, Reply, State};
 use blixard_ninep::tls::cert_info::CertInfo;
 use blixard_peers::rpc::{PeerRequest, PeerResponse};
@@ -81,6 +82,9 @@ async fn handle_address_change(
     host_and_port(address)?;
     let node = find_caller(opened, caller, |node| node.raft.0 == raft).await?;
     let Some(node) = node else { return Ok(PeerResponse::Removed) };
+    if node.exclusion == Some(Exclusion::MustRejoin) {
+        return Ok(PeerResponse::Rejoin);
+    }
     service.address_overrides.record(raft, &node.address, address);
     service.peers.send_if_modified(|peers| {
         let peer = peers.iter_mut().find(|peer| peer.raft == raft && peer.address != address);

@@ -1,11 +1,14 @@
 //! State shared by the members of a run on the real log.
 
+use super::daemon::LOG_DIR;
 use super::disk::SimDisk;
 use super::oracle::Oracle;
 use super::tofu::Tofu;
 use super::transport::Packets;
 use crate::world::World;
+use blixard::engine::log::raft::{Disk, REJOIN_MARKER};
 use parking_lot::{Mutex, MutexGuard};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -75,9 +78,13 @@ impl Cluster {
         self.oracle.lock()
     }
 
-    /// Reports a violation on a host, unless it has halted: all its disk operations then fail.
+    pub fn must_rejoin(&self, host: usize) -> bool {
+        self.disks[host].exists(&Path::new(LOG_DIR).join(REJOIN_MARKER))
+    }
+
+    /// Reports a violation on a host, unless it has halted or given up its store: its log then fails.
     pub fn violation_on(&self, host: usize, description: std::fmt::Arguments<'_>) {
-        if !self.disks[host].is_halted() {
+        if !self.disks[host].is_halted() && !self.must_rejoin(host) {
             self.world.violation(format!("node {} {description}", host + 1));
         }
     }

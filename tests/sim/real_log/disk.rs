@@ -126,6 +126,11 @@ impl SimDisk {
         SimDisk { name: format!("copy of {}", self.name).into(), state, ..self.clone() }
     }
 
+    /// Puts back the contents of a copy.
+    pub fn restore(&self, copy: &SimDisk) {
+        *self.state() = copy.state().clone();
+    }
+
     pub fn set_latency_max(&self, ms: u64) {
         self.state().latency_max_ms = ms;
     }

@@ -87,6 +87,12 @@ impl Host {
         })
     }
 
+    pub fn term(&self) -> Option<u64> {
+        let process = self.process.as_ref()?;
+        let _context = process.runtime.enter();
+        Some(process.daemon.engine.get()?.health().term)
+    }
+
     fn start(&mut self) -> io::Result<()> {
         self.runs += 1;
         let (cluster, index) = (self.cluster.clone(), self.index);
@@ -128,7 +134,7 @@ impl Host {
         let Some(process) = &mut self.process else {
             let may_start = self.index == 0 || cluster.is_bootstrapped.load(Ordering::Relaxed);
             let is_due = may_start && now >= self.starts_at && cluster.role(self.index) != WantedRole::Spare;
-            return if is_due { self.start() } else { Ok(()) };
+            return if is_due && !cluster.must_rejoin(self.index) { self.start() } else { Ok(()) };
         };
         if now < self.frozen_until {
             process.missed_ms += own_ms;

@@ -21,6 +21,7 @@ pub enum RaftRequest {
     SnapshotChunk(u64),
     Install(Vote),
     Probe,
+    Reverted,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -75,6 +76,7 @@ impl std::fmt::Display for RaftRequest {
             RaftRequest::SnapshotChunk(offset) => write!(f, "snapshot chunk at {offset}"),
             RaftRequest::Install(vote) => write!(f, "install {vote:?}"),
             RaftRequest::Probe => write!(f, "probe"),
+            RaftRequest::Reverted => write!(f, "reverted"),
         }
     }
 }

@@ -86,6 +86,7 @@ impl Simulation {
         self.heal();
         let healed_ms = self.world.now();
         self.run_until("no progress after the last fault", |all| all.stalled_since(healed_ms, None))?;
+        self.run_with_older_disk()?;
         self.run_with_partial_partition()?;
         // Every acknowledged record must also survive the loss of all page caches at one instant.
         self.world.busy.store(false, Ordering::Relaxed);
@@ -121,6 +122,36 @@ impl Simulation {
             faults::inject(&self.cluster, &mut self.hosts, fault, &mut random)?;
         }
         Ok(())
+    }
+
+    /// A voter returns with an older copy of its disk. A spare host stands for its rejoin under a new Raft id.
+    fn run_with_older_disk(&mut self) -> Result<(), BoxError> {
+        let voters = self.cluster.hosts_with(&[WantedRole::Voter]);
+        let Some(&spare) = self.cluster.hosts_with(&[WantedRole::Spare]).first() else { return Ok(()) };
+        let Some(leader) = voters.iter().copied().find(|host| self.hosts[*host].is_leader()) else { return Ok(()) };
+        let Some(voter) = voters.iter().copied().find(|host| *host != leader).filter(|_| voters.len() >= 3) else {
+            return Ok(());
+        };
+        let term = |all: &Simulation| all.hosts[leader].term();
+        let (first_term, image) = (term(self), self.cluster.disks[voter].copy());
+        let since_ms = self.world.now() + IN_FLIGHT_MS;
+        self.run_until("no progress before a disk is put back", |all| all.stalled_since(since_ms, None))?;
+
+        self.world.fault(format_args!("an older disk on node {}", voter + 1));
+        self.hosts[voter].crash(Crash::Kill, 0)?;
+        self.cluster.disks[voter].restore(&image);
+        self.cluster.oracle().forget_promise(voter);
+        // Another leader has seen none of the lost acknowledgements, and just sends the entries again.
+        self.run_until("the leader accepts a log that has gone backwards", |all| {
+            let is_settled = all.cluster.must_rejoin(voter) || term(all) != first_term;
+            (!is_settled).then(|| format!("node {} keeps its Raft id", voter + 1))
+        })?;
+        if self.cluster.must_rejoin(voter) {
+            self.cluster.set_role(voter, WantedRole::Removed);
+            self.cluster.set_role(spare, WantedRole::Voter);
+        }
+        let since_ms = self.world.now();
+        self.run_until("no progress after a disk was put back", |all| all.stalled_since(since_ms, None))
     }
 
     /// Puts a firewall before the leader, or cuts its link to one voter. Only a firewalled node may stop committing.

@@ -63,6 +63,11 @@ impl Oracle {
         self.promises[host]
     }
 
+    /// The host's disk has been replaced by an older copy.
+    pub fn forget_promise(&mut self, host: usize) {
+        self.promises[host] = Promise::default();
+    }
+
     fn raise_promise(&mut self, host: usize, ballot: Ballot, matched: u64) {
         let promise = &mut self.promises[host];
         if (ballot, matched) > (promise.ballot, promise.matched) {

@@ -21,6 +21,26 @@ fn a_drain_migrates_four_vms_at_a_time_and_restarts_none() {
 }
 
 #[test]
+fn an_undrain_returns_the_drained_vms_four_at_a_time_and_restarts_none() {
+    let mut cluster = four_nodes();
+    let vms = [(); 6].map(|()| run_on_beta(&mut cluster, with_disk()));
+    tell_node(&mut cluster, BETA, NodeVerb::Drain);
+    vms.iter().for_each(|vm| target_reports(&mut cluster, *vm, RECEIVED));
+    tell_node(&mut cluster, BETA, NodeVerb::UndrainAndReturn);
+    for vm in vms {
+        let incoming = Vec::from_iter(cluster.state.vms.migrating_to(NodeId(BETA)).map(|vm| vm.id.0));
+        assert_eq!(incoming, Vec::from_iter((vm..=6).take(4)));
+        target_reports(&mut cluster, vm, if vm == 2 { failure() } else { RECEIVED });
+        crate::reschedule::renew(&mut cluster, BETA);
+    }
+    let beta = cluster.state.nodes.get(NodeId(BETA)).unwrap();
+    assert!(!beta.is_taking_vms_back());
+    assert_eq!(Vec::from_iter(cluster.state.drained_vms(beta).iter().map(|vm| vm.id.0)), [2]);
+    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual, vm.power.generation) == (ActualState::Running, 1)));
+    assert_eq!(blixard::engine::state::State::decode(&cluster.state.encode()).unwrap(), cluster.state);
+}
+
+#[test]
 fn a_vm_is_stopped_after_three_failures() {
     let mut cluster = four_nodes();
     let vm = run_on_beta(&mut cluster, spec());

@@ -77,7 +77,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     let verbs =
         prop_oneof![select(vec!["", "beta", "gamma", "delta"]).prop_map(migrate), select(verbs), select(disk_verbs)];
     let reports = select(vec![RECEIVED, failure(), MigrationReport::Progress(Default::default())]);
-    let node_verbs = select(vec![NodeVerb::Drain, NodeVerb::Undrain, NodeVerb::Forget]);
+    let node_verbs = select(vec![NodeVerb::Drain, NodeVerb::Undrain, NodeVerb::UndrainAndReturn, NodeVerb::Forget]);
     prop_oneof![
         16 => (vm(), verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
         10 => vm().prop_map(Step::Agent),

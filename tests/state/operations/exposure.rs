@@ -166,6 +166,17 @@ fn a_backup_on_a_lost_node_does_not_count() {
 }
 
 #[test]
+fn a_reinstalled_host_is_not_credited_with_the_backups_of_its_name() {
+    let mut cluster = saved();
+    expire_lease(&mut cluster, GAMMA);
+    tell_node(&mut cluster, GAMMA, NodeVerb::Forget);
+    crate::reschedule::join(&mut cluster, "gamma");
+    let exposure = cluster.state.exposure(cluster.expect_vm(1), cluster.now_ms).unwrap();
+    assert_eq!((exposure.loss_ms, exposure.is_first_disk_unsaved), (None, true));
+    assert_eq!(cluster.expect_vm(1).recovery.last_backup_ms(), None);
+}
+
+#[test]
 fn the_limit_is_exceeded_by_time_or_by_a_disk_without_a_backup() {
     let mut cluster = saved();
     let exceeds =

@@ -175,6 +175,31 @@ fn it_waits_for_room_and_says_so() {
 }
 
 #[test]
+fn a_vm_that_was_stopped_meanwhile_has_no_error_once_its_node_is_back() {
+    let mut cluster = guarded();
+    lose_and_wait(&mut cluster);
+    super::recovery::report(&mut cluster, 1, RecoveryReport::Failed { reason: "no backup".to_owned() });
+    assert_says(&cluster, "no backup");
+    cluster.verb(1, VmVerb::Kill).unwrap();
+    wait(&mut cluster, 1_000);
+    renew(&mut cluster, BETA);
+    assert_eq!(cluster.expect_vm(1).power.error, None);
+    assert_eq!(cluster.expect_vm(1).recovery.record, None);
+}
+
+#[test]
+fn disks_are_copied_by_priority_and_each_after_those_that_it_needs() {
+    let mut cluster = four_nodes();
+    for line in ["priority=5", "priority=9 after=db", "priority=1", "priority=7"] {
+        run_on_beta(&mut cluster, with(&format!("disk=1M {line}")));
+    }
+    cluster.verb(3, VmVerb::Set { name: Some("db".to_owned()), changes: Default::default() }).unwrap();
+    tell_node(&mut cluster, DELTA, NodeVerb::Cordon);
+    super::recovery::lose_and_recover(&mut cluster);
+    assert_eq!(Vec::from_iter(cluster.state.recovering_in_order(NodeId(GAMMA)).iter().map(|vm| vm.id.0)), [3, 2, 4, 1]);
+}
+
+#[test]
 fn its_owner_can_call_it_off_until_the_commit() {
     for verb in [VmVerb::Kill, set(changes("ha=stay"))] {
         let mut waiting = guarded();

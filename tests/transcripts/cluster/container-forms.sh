@@ -6,6 +6,10 @@ $ skopeo copy -q --dest-compress-format zstd oci:oci:app oci-archive:zstd.tar; s
 $ umoci config --image oci:app --tag arm --architecture arm64; push arm; tar -C oci -cf both.tar .; same both.tar member=app
 $ jq '.manifests |= (map(.platform = {os: "linux", architecture: (if .annotations[] == "arm" then "arm64" else "amd64" end)}) | reverse)' oci/index.json >index
 $ curl -fsS -T index -H 'Content-Type: application/vnd.oci.image.index.v1+json' 127.0.0.1:5000/v2/app/manifests/latest
+$ blixard image import own $app; blixard image import --update own $app; fails grep -c 'GET.*manifests' <(tac $SCRATCH/servers.log | sed '/HEAD.*manifests.latest/q'); blixard image rm own
+ready
+unchanged
+0
 $ same $app; same $app@sha256:$(sha256sum <index | cut -c -64); push app --format v2s2; same $app:app
 $ serve python3 $REPOSITORY/tests/transcripts/cluster/token_registry.py; eventually curl 127.0.0.1:5001
 $ echo ann:sesame | blixard secret set login 2>/dev/null; same ${app/5000/5001} secret=login

@@ -37,15 +37,11 @@ $ follow backups/recovery.md#recover-vms-automatically
 $ grep -oE '(ha|max-loss|restore-after)=[^ ]*' vms/db/spec | xargs
 ha=restore max-loss=5m restore-after=10m
 
-# Beta is gone too. Alpha's guest outlives its daemon, and the page's pgrep finds it.
-$ blixard set db ha=stay; ctl db start; qemu=$(value vms/db pid); data=$SCRATCH/alpha/data
-$ lab kill beta; lab stop alpha
-$ here="s|/var/lib/blixard|$data|g; s/NAME/alpha/; s/HOST/10.98.0.1/; s/# lists .*/\&\& kill $qemu/"
-$ follow backups/recovery.md#a-lost-majority; grep -c "^$qemu " $SCRATCH/output
+# Beta is gone too. Alpha's guest outlives all of that.
+$ blixard set db ha=stay; blixard kill db >/dev/null; ctl db start; qemu=$(value vms/db pid); lab kill beta; lab stop alpha
+$ here='/^systemctl/d; s/force-quorum/& --yes/'; follow cluster/replace-a-host.md#go-on-without-a-majority; lab start alpha; value . voters; has vms/db pid $qemu
 1
-$ mv $data.old/{blobs,vms,volumes} $data; lab start alpha; value . voters; blixard start db
-1
-db running
+$ eventually has nodes/beta state lost; blixard node forget beta 2>/dev/null
 $ blixard kill db >/dev/null; bytes_of volumes/pgdata
 3
 $ blixard plan delete nightly; clean_up

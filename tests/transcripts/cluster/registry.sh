@@ -5,5 +5,5 @@ $ layer 'mkdir -p usr/bin etc srv old/deep; ln -s usr/bin bin; cp /bin/busybox u
 $ layer 'echo app:x:1000:1001::/srv: >etc/passwd; echo logs:x:7:app >etc/group; chown 1000 srv; ln -s /etc proc'
 $ umoci config --image oci:app --config.user app --config.workingdir /srv --config.env 'GREETING=good day' --config.entrypoint busybox $(printf ' --config.cmd %s' httpd -f)
 $ echo "{version: 0.1, storage: {filesystem: {rootdirectory: $PWD/registry}}, http: {addr: '127.0.0.1:5000'}}" >registry.yml
-$ serve() { setpriv --pdeathsig KILL "$@" >/dev/null 2>&1 & disown; }; serve docker-registry serve registry.yml
+$ serve() { setpriv --pdeathsig KILL "$@" >>$SCRATCH/servers.log 2>&1 & disown; }; serve docker-registry serve registry.yml
 $ push() { eventually skopeo copy --dest-tls-verify=false "${@:2}" oci:oci:$1 docker://127.0.0.1:5000/app:$1; }; app=oci+http://127.0.0.1:5000/app

@@ -13,5 +13,11 @@ $ for text in 'bad shim signature' 'Secure boot enabled' TPMEventLog=; do eventu
 # The firmware has left address space for a plugged device.
 $ eventually grep -a 'Waiting 999' vms/safe/log; blixard volume create data size=8M >/dev/null; ctl safe 'attach volume=data'
 $ eventually grep -a '01:01.0: BAR 4.*assigned' vms/safe/log; ctl safe 'detach volume=data'
-$ blixard set safe secure-boot=no 2>&1 | grep -c "keep that on"; clean_up
+$ blixard set safe secure-boot=no 2>&1 | grep -c "keep that on"
 1
+
+# The remedy for a loader whose signature the firmware does not know.
+$ sed 's/GNU GRUB  version/XNU GRUB  version/' $files/grubx64.efi >$SCRATCH/loader; mcopy -o -i $SCRATCH/disk $SCRATCH/loader ::efi/boot/bootx64.efi
+$ blixard kill safe >/dev/null; blixard image import unknown $SCRATCH/disk >/dev/null; blixard launch unknown new memory=512M secure-boot=yes --no-wait >/dev/null
+$ eventually grep -a 'Access Denied' vms/new/log; blixard kill new >/dev/null; blixard set new secure-boot=no 2>/dev/null
+$ cat /usr/share/OVMF/OVMF_VARS_4M.fd >vms/new/efivars; ctl new start; eventually grep -a 'Linux version' vms/new/log; clean_up

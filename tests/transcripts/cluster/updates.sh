@@ -35,6 +35,7 @@ two
 
 # The daemon dies at each step of an update and of its rollback.
 $ lab hold alpha disk-job-prepared; blixard update web --rollback --no-wait; crash_at 'stopping the old version'
+blixard: warning: this updates web to image notes again, which its last rollback has left...
 $ crash_in_job 'taking a snapshot'; lab release; crash_at 'checking the new version'; lab hold alpha disk-job-prepared
 $ crash_at 'stopping the failed version'; crash_in_job 'taking a snapshot of the failed state'; crash_in_job 'rolling back'; lab release
 $ crash_at 'checking the old version'; eventually has_ended; value vms/web update-error; ask; lost_rows
@@ -42,7 +43,7 @@ its check fails: ...; it was rolled back ...
 two
 
 # A later update that is done removes the snapshots of all those, except that of the verb `rollback`.
-$ release three --update; blixard update web --rollback; ask; lost_rows; snapshots; fails grep update vms/web/status
+$ release three --update; blixard update web --rollback; ask; lost_rows; snapshots; fails grep ^update vms/web/status
 web updated
 three
 before-rollback-5 before-update-8

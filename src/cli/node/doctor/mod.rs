@@ -3,7 +3,7 @@
 //! - `gather`: observes the host with the daemon's own probes; it changes nothing and sends no packet
 //! - `facts`: the observations
 //! - `judge`: turns them into findings, as a pure function
-//! - `sign_on`, `upgrade`, `risks`: the checks of the OpenID provider and of the cluster
+//! - `sign_on`, `quorum`, `upgrade`, `risks`: the checks of the OpenID provider and of the cluster
 //! - `fix`: runs the findings' scripts
 //!
 //! The checks of the network are those that a running node repeats: see [`checks`].
@@ -12,6 +12,7 @@ mod facts;
 mod fix;
 mod gather;
 mod judge;
+mod quorum;
 mod risks;
 mod sign_on;
 mod upgrade;
@@ -39,6 +40,7 @@ pub(super) fn run(
     let mut findings = judge::judge(&runtime.block_on(gather::gather(&config)));
     findings.extend(runtime.block_on(sign_on::check(&config)));
     if let Some(client) = runtime.block_on(gather::connect(&config)) {
+        findings.extend(runtime.block_on(quorum::check(&client)));
         findings.extend(runtime.block_on(upgrade::check(&client)));
         findings.extend(runtime.block_on(risks::check(&client)));
     }

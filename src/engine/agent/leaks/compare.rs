@@ -45,6 +45,8 @@ pub(super) enum Owner {
     Volume(u64, u64),
     /// A job and the number of one of its attempts.
     Attempt(u64, u64),
+    /// The number of a VM, and of the directory `vms/VM.removed-NUMBER` in which its files were set aside.
+    SetAside(u64, u64),
     Pool(u64),
     /// Some image: the name of a blob does not say which.
     Image,
@@ -80,6 +82,7 @@ pub(super) struct Expected {
     allowed_owners: BTreeSet<(Kind, Owner)>,
     /// The state of each VM on this node, as a phrase that includes its generation.
     vms: BTreeMap<u64, String>,
+    pub(super) vms_without_disk: BTreeSet<u64>,
 }
 
 impl Expected {
@@ -111,6 +114,13 @@ impl Expected {
         match owner {
             Owner::Vm(vm) => self.vms.get(&vm).cloned().unwrap_or_else(|| format!("vm {vm} is not on this node")),
             Owner::Attempt(job, attempt) => format!("attempt {attempt} of job {job} is not running on this node"),
+            Owner::SetAside(vm, number) if self.vms_without_disk.contains(&vm) => format!(
+                "it was set aside, and may be the missing disk of vm {vm}; to take it back, run 'mv -T \
+                 vms/{vm}.removed-{number} vms/{vm}' in the data directory, and 'blixard start {vm}'"
+            ),
+            Owner::SetAside(vm, _) => {
+                format!("it was set aside from vm {vm}, and nothing in the state uses it; save what you need from it")
+            }
             Owner::Pool(pool) => format!("no pool has the number {pool}"),
             Owner::Volume(..) => "its volume is on another node, or not in this cluster".to_owned(),
             Owner::SharedDisk(..) => "its vm is not in this cluster".to_owned(),

@@ -42,6 +42,7 @@ pub(super) fn of_node(state: &Arc<State>, node: NodeId, host: &HostProfile) -> E
     for vm in state.vms.iter() {
         add_vm(&mut expected, state, vm, node, host);
     }
+    expected.vms_without_disk.extend(state.vms.with_missing_volume().map(|vm| vm.id.0));
     if let Some(names) = &host.names {
         add_network(&mut expected, state, node, names);
     }

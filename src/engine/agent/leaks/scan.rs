@@ -342,6 +342,11 @@ impl FileScanner {
 }
 
 fn vm_owner(name: &str) -> Owner {
+    if let Some((vm, number)) = name.split_once(".removed-")
+        && let (Ok(vm), Ok(number)) = (vm.parse(), number.parse())
+    {
+        return Owner::SetAside(vm, number);
+    }
     name.parse().map_or(Owner::Unknown, Owner::Vm)
 }
 

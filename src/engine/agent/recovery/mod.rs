@@ -59,9 +59,10 @@ impl From<Refusal> for RecoveryError {
 }
 
 pub(crate) async fn run(volumes: &Volumes, source: &dyn BackupSource) -> Result<(), String> {
+    // Tasks start in the order of their keys, and the semaphore is fair.
     let slots = &Semaphore::new(RECOVERIES_MAX);
     let attempts = |state: &State| {
-        let vms = state.recovering_to(volumes.node).into_iter();
+        let vms = state.recovering_in_order(volumes.node).into_iter();
         vms.filter_map(|vm| Some((vm.id, vm.operations.recovery()?.attempt))).collect()
     };
     for_each_key(&volumes.engine, ObjectKind::Vm, attempts, |(vm, id)| async move {

@@ -1,8 +1,10 @@
-//! Answers the cluster's searches for missing volumes. It changes no file.
+//! Answers the cluster's searches for missing volumes. It changes no disk.
 
 use super::Volumes;
 use blixard_engine_state::{Disk, DiskKey, FoundSnapshot, FoundVolume, Search, Vm, VmId, VmReport, VolumeReport};
-use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError};
+use blixard_engine_volumes::{Companion, Data, Labelled, Layout, Result, VolumeError, take_directory_back};
+use blixard_text::Refusal;
+use blixard_util::blocking;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use futures::StreamExt;
 use std::sync::Arc;
@@ -61,6 +63,12 @@ async fn find(volumes: &Volumes, disk: &Disk, search: &Search) -> Result<Option<
         Err(VolumeError::NoStorage(_)) => return Ok(None),
         reached => reached?,
     };
+    if disk.key.is_root() && !volume.is_shared() {
+        // This host may have had the disk before it was forgotten, and has joined again since.
+        let _writer = volumes.lock(disk.key).await;
+        let (directory, created) = (volume.directory(), disk.created);
+        blocking::run(move || take_directory_back(&directory, created)).await.map_err(Refusal::fault)??;
+    }
     let copy = volumes.inspect(&volume).await?;
     let id = match copy.label {
         // An incoming copy looks whole long before it is. Only the log knows that it was completed.

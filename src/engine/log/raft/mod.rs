@@ -10,7 +10,8 @@
 //! - Cluster: RPCs between members ([`network`], [`wire`], [`snapshot_receiver`]), routing to the leader
 //!   ([`leader_routing`]) and membership ([`members`]).
 //!   Elections also succeed on slow disks ([`slow_votes`]), and the leadership avoids broken links ([`connectivity`]).
-//! - Safeguards: the watermark that detects lost records ([`watermark`]) and the disk space reserve ([`space`]).
+//! - Safeguards: lost records are detected by the node itself ([`watermark`]) or by its leader ([`reversion`]), and
+//!   the disk has a reserve ([`space`]).
 
 #[cfg(test)]
 mod conformance;
@@ -24,6 +25,7 @@ mod leader_routing;
 mod members;
 mod network;
 mod precommit_feed;
+mod reversion;
 mod salvage;
 mod secret;
 mod segments;
@@ -43,6 +45,7 @@ mod writer;
 pub use disk::{Disk, DiskFile, InlineExecutor, OpenMode};
 pub use members::{MemberChange, RaftMembership};
 pub use network::{MESSAGE_BYTES_MAX, RaftRpcHandler};
+pub use reversion::REJOIN_MARKER;
 pub use secret::store_secret;
 pub use space::{DISK_RESERVE_BYTES, DISK_RESUME_BYTES, LogDiskSpace, check_disk_space};
 pub use start::{LOG_FILE_NAMES, OfflineLog, create_from_snapshot, log_exists, read_offline, read_offline_on};
@@ -227,6 +230,8 @@ impl RaftLog {
         let network = RaftClientFactory {
             secret,
             snapshot_dir,
+            rejoin_marker: Arc::new(dir.join(REJOIN_MARKER)),
+            acknowledgements: Arc::default(),
             transport: member.transport.clone(),
             rpc_handler: member.rpc_handler.clone(),
         };

@@ -6,6 +6,7 @@
 //! has.
 
 use super::disk::DiskPath;
+use super::reversion::Acknowledgements;
 use super::slow_votes::{ElectionPause, VOTE_TIMEOUT};
 use super::snapshot_receiver::{INSTALL_TIMEOUT, SnapshotReceiver};
 use super::snapshots::{self, SnapshotSource};
@@ -158,6 +159,13 @@ impl RaftRpcServer {
             RaftRequest::Probe { members, timeout } => {
                 RaftResponse::Unreachable(self.network.unreachable_among(members, timeout).await)
             }
+            RaftRequest::Reverted => {
+                let reason = "its log lacks entries that it has acknowledged, as if its disk were an older copy\n";
+                self.network.rejoin_marker.replace(reason.as_bytes()).map_err(error_message)?;
+                blixard_util::error!("this node must rejoin: {}", reason.trim_end());
+                raft.shutdown().await.map_err(error_message)?;
+                RaftResponse::Refused("this member is about to rejoin".to_owned())
+            }
             RaftRequest::Install(vote) => {
                 let vote = Vote::from(vote);
                 let Some(packed) = self.snapshots.admitted(vote).await? else { return Ok(RaftResponse::AtGate) };
@@ -180,6 +188,8 @@ pub(super) struct RaftClientFactory {
     pub(super) secret: [u8; SECRET_BYTES],
     /// This node's snapshot directory.
     pub(super) snapshot_dir: Arc<DiskPath>,
+    pub(super) rejoin_marker: Arc<DiskPath>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
     /// None for a standalone node.
     pub(super) transport: Option<Arc<dyn MemberTransport>>,
     pub(super) rpc_handler: RaftRpcHandler,
@@ -256,6 +266,21 @@ impl RaftClient {
         }
     }
 
+    /// Makes the member rejoin. Its new id needs a majority without it, which the only other voter is not.
+    async fn report_reversion(&self) -> RPCError<RaftTypes> {
+        let server = self.network.server();
+        let members = server.map(|server| super::members::metrics(&server.raft).membership_config);
+        let voters = Vec::from_iter(members.iter().flat_map(|members| members.voter_ids()));
+        if voters.len() == 2 && voters.contains(&self.target) {
+            blixard_util::error!(self.target, "the other voter's log has gone backwards; restart this node's daemon");
+        } else {
+            blixard_util::warn!(self.target, "a member's log has gone backwards, so it must rejoin");
+            // The next append finds out again if this is lost.
+            let _refused = self.call(&RaftRequest::Reverted, APPEND_TIMEOUT).await;
+        }
+        unreachable("its log has gone backwards")
+    }
+
     /// Sends the newest snapshot on disk, or the given one if it is in memory.
     async fn send_snapshot(
         &self,
@@ -306,10 +331,19 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         // openraft sends no heartbeat while the previous one is in flight, so a lost one must end within its interval.
         let timeout = if self.sends_heartbeats { option.hard_ttl() } else { APPEND_TIMEOUT };
         let (previous, last) = (request.prev_log_id, request.last_log_id());
-        match self.call(&RaftRequest::Append(request.into()), timeout).await? {
-            RaftResponse::Append(response) => response.into_result(previous, last).ok_or_else(unexpected_response),
-            _ => Err(unexpected_response()),
+        let vote = request.vote;
+        // Read it before the call: a later acknowledgement does not contradict a conflict.
+        let acknowledged = self.network.acknowledgements.newest(self.target, vote);
+        let RaftResponse::Append(response) = self.call(&RaftRequest::Append(request.into()), timeout).await? else {
+            return Err(unexpected_response());
+        };
+        let result = response.into_result(previous, last).ok_or_else(unexpected_response)?;
+        match &result {
+            Ok(matched) => self.network.acknowledgements.record(self.target, vote, *matched),
+            Err(AppendError::Conflict { .. }) if previous <= acknowledged => return Err(self.report_reversion().await),
+            Err(_) => {}
         }
+        Ok(result)
     }
 
     async fn vote(&mut self, request: VoteRequest<RaftTypes>, _option: RPCOption) -> VoteResult {
@@ -330,11 +364,15 @@ impl RaftNetworkV2<RaftTypes> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<RaftTypes>, StreamingError<RaftTypes>> {
-        let Snapshot { snapshot, .. } = snapshot;
-        tokio::select! {
-            sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
-            closed = cancel => Err(closed.into()),
+        let Snapshot { snapshot, meta } = snapshot;
+        let response = tokio::select! {
+            sent = self.send_snapshot(vote, snapshot) => sent?,
+            closed = cancel => return Err(closed.into()),
+        };
+        if response.vote == vote {
+            self.network.acknowledgements.record(self.target, vote, meta.last_log_id);
         }
+        Ok(response)
     }
 
     async fn transfer_leader(

@@ -30,6 +30,8 @@ pub(super) enum RaftRequest {
         members: BTreeSet<u64>,
         timeout: Duration,
     },
+    /// The recipient lacks an entry that it has acknowledged, and must rejoin. Older releases close the connection.
+    Reverted,
 }
 
 #[derive(Serialize, Deserialize)]

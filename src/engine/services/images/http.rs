@@ -5,7 +5,7 @@ use blixard_text::{Refusal, duration, one_line};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RETRY_AFTER};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Response, StatusCode, Url};
+use reqwest::{Client, Method, Response, StatusCode, Url};
 use serde_json::Value;
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -199,7 +199,7 @@ pub(super) async fn get(url: &Url, mut headers: HeaderMap) -> Result<Response, H
     let mut visited = Vec::new();
     let mut next = url.clone();
     loop {
-        let response = request(&next, headers.clone()).await?;
+        let response = request(Method::GET, &next, headers.clone()).await?;
         let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) else {
             return Ok(response);
         };
@@ -213,7 +213,8 @@ pub(super) async fn get(url: &Url, mut headers: HeaderMap) -> Result<Response, H
     }
 }
 
-async fn request(url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
+/// Follows no redirect.
+pub(super) async fn request(method: Method, url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
     let mut client = Client::builder()
         .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
@@ -224,7 +225,7 @@ async fn request(url: &Url, headers: HeaderMap) -> Result<Response, HttpError> {
     if url.host_str() == Some("localhost") || literal_address(url).is_some_and(|address| address.is_loopback()) {
         client = client.no_proxy();
     }
-    Ok(client.build()?.get(url.clone()).headers(headers).send().await?)
+    Ok(client.build()?.request(method, url.clone()).headers(headers).send().await?)
 }
 
 #[cfg(test)]

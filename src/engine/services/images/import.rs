@@ -102,11 +102,8 @@ impl Importer<'_> {
             ImageSource::Url { url } if self.request.source.is_registry() => {
                 let secret = self.store.keys.as_ref().zip(self.request.secret.as_ref());
                 let credentials = OptionFuture::from(secret.map(|(keys, name)| open_setting(keys, name))).await;
-                let (source, digest) = registry::open(url, credentials.transpose()?).await?;
-                if self.is_current_version(&digest) {
-                    return Ok(None);
-                }
-                source
+                let current = self.current_digest();
+                return registry::open(url, credentials.transpose()?, current, &self.store.known_indexes).await;
             }
             ImageSource::Url { url } => download::open(url).await?,
             ImageSource::Catalogue { entry, mirror } => {
@@ -116,11 +113,11 @@ impl Importer<'_> {
         Ok(Some(source))
     }
 
-    fn is_current_version(&self, digest: &str) -> bool {
+    /// The digest of the manifest of the image that is being updated.
+    fn current_digest(&self) -> Option<String> {
         let state = self.store.engine.state();
-        let Some(target) = &self.request.updates else { return false };
-        state.rules().skips_unchanged_updates()
-            && state.container_info(target).is_some_and(|info| info.digest == digest)
+        let target = self.request.updates.as_ref().filter(|_| state.rules().skips_unchanged_updates())?;
+        Some(state.container_info(target)?.digest.to_string())
     }
 
     async fn import(&self, source: &mut Source) -> Result<(ImportReport, BlobPin), Refusal> {

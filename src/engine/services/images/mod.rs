@@ -11,6 +11,7 @@ mod error;
 mod fetch;
 mod http;
 mod import;
+mod known_indexes;
 mod reconciler;
 mod registry;
 mod snapshot;

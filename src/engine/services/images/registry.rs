@@ -16,11 +16,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use reqwest::Url;
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::{Method, Url};
 use serde_json::{Value, json};
 
 use super::error::invalid;
+use super::known_indexes::KnownIndexes;
 use super::source::{Chunk, Source};
 use super::{download, http};
 
@@ -103,11 +104,22 @@ struct Registry {
     credentials: Option<String>,
 }
 
-/// Also returns the digest of the manifest. No layer is downloaded until the source is read.
-pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<(Source, String), Refusal> {
+/// None if the image's manifest still has the digest `current`. No layer is downloaded until the source is read.
+pub(super) async fn open(
+    url: &str,
+    credentials: Option<String>,
+    current: Option<String>,
+    known: &KnownIndexes,
+) -> Result<Option<Source>, Refusal> {
     let reference = Reference::parse(url)?;
     let registry = Arc::new(Registry { challenge: download::challenge(&reference.api).await?, reference, credentials });
-    let (manifest, blobs) = registry.manifest().await.map_err(|refusal| match refusal.code {
+    if let Some(current) = &current
+        && let Some(tagged) = registry.tagged_digest().await
+        && (tagged == *current || known.has(&tagged, current).await)
+    {
+        return Ok(None);
+    }
+    let (manifest, blobs) = registry.manifest(known).await.map_err(|refusal| match refusal.code {
         Code::NotFound => {
             Refusal::not_found(format!("{url} was not found: check its name and its tag or digest ({refusal})"))
         }
@@ -118,6 +130,9 @@ pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<(Sour
         _ => refusal,
     })?;
     let digest = Digest::of(&manifest);
+    if current == Some(digest.to_string()) {
+        return Ok(None);
+    }
     let index = json!({"manifests": [{"digest": digest.to_string(), "size": manifest.len()}]}).to_string();
     let mut archive = TarStream { chunks: Vec::new(), bytes: 0 };
     for (name, data) in [("oci-layout", b"{}".to_vec()), ("index.json", index.into()), (&digest.path(), manifest)] {
@@ -133,7 +148,7 @@ pub(super) async fn open(url: &str, credentials: Option<String>) -> Result<(Sour
         total_bytes: Some(total_bytes),
         checksum: None,
     };
-    Ok((source, digest.to_string()))
+    Ok(Some(source))
 }
 
 impl Registry {
@@ -141,10 +156,27 @@ impl Registry {
         format!("{}{}/{kind}/{name}", self.reference.api, self.reference.repository)
     }
 
-    /// The manifest for this platform, and the sizes of its blobs.
-    async fn manifest(&self) -> Result<(Vec<u8>, BTreeMap<Digest, u64>), Refusal> {
+    async fn manifest_headers(&self) -> Result<HeaderMap, Refusal> {
         let mut headers = self.authorization().await?;
         headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
+        Ok(headers)
+    }
+
+    /// Docker Hub counts the GET of a manifest as a pull, but not its HEAD. None after any failure, which the GET then
+    /// explains.
+    async fn tagged_digest(&self) -> Option<String> {
+        if let Some(digest) = &self.reference.digest {
+            return Some(digest.to_string());
+        }
+        let url = http::parse_url(&self.url("manifests", &self.reference.tag)).ok()?;
+        let response = http::request(Method::HEAD, &url, self.manifest_headers().await.ok()?).await.ok()?;
+        let digest = response.headers().get("docker-content-digest").filter(|_| response.status().is_success())?;
+        digest.to_str().ok().map(str::to_owned)
+    }
+
+    /// The manifest for this platform, and the sizes of its blobs.
+    async fn manifest(&self, known: &KnownIndexes) -> Result<(Vec<u8>, BTreeMap<Digest, u64>), Refusal> {
+        let headers = self.manifest_headers().await?;
         let mut digest = self.reference.digest.clone();
         for _ in 0..=INDEXES_MAX {
             let name = digest.as_ref().map_or_else(|| self.reference.tag.clone(), Digest::to_string);
@@ -152,7 +184,9 @@ impl Registry {
             digest.iter().try_for_each(|digest| digest.check(&bytes)).map_err(invalid)?;
             match serde_json::from_slice(&bytes).map_err(invalid)? {
                 Document::Index { manifests } => {
-                    digest = Some(choose_platform(&manifests).map_err(invalid)?.digest.clone())
+                    let chosen = choose_platform(&manifests).map_err(invalid)?.digest.clone();
+                    known.add(&Digest::of(&bytes).to_string(), &chosen.to_string()).await;
+                    digest = Some(chosen);
                 }
                 Document::Manifest { layers, .. } if layers.len() > LAYERS_MAX => {
                     return Err(invalid(OciError::Limit(LAYERS_MAX, "layers")));

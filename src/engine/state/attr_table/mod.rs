@@ -70,6 +70,18 @@ impl<S: Default, C: Default> Table<S, C> {
         }
     }
 
+    /// True if a spec has no value for this attribute by default.
+    pub(crate) fn is_optional(&self, name: &str) -> bool {
+        self.spec_fields().any(|(row, field)| row.name == name && field.json(&S::default()).is_null())
+    }
+
+    /// Gives an attribute that `set` takes its default.
+    pub(crate) fn reset(&self, spec: &mut S, name: &str) {
+        if let Some((_, field)) = self.spec_fields().find(|(row, _)| row.name == name && row.is_settable()) {
+            field.copy(spec, &S::default());
+        }
+    }
+
     /// The changes of a `set` that turns one spec into another. The table must have no repeatable attribute.
     pub fn changes_between(&self, old: &S, new: &S) -> Result<C, Refusal> {
         let mut changes = C::default();

@@ -162,6 +162,22 @@ pub(crate) fn fail_runs_on_removed_node(tx: &mut Transaction<'_>, node: &str) {
     }
 }
 
+/// Follows the removal of a node. A reinstalled host may take its name, but has none of its backups.
+pub(crate) fn forget_backups_on(tx: &mut Transaction<'_>, node: &str) {
+    for plan in tx.state.plans.clone().iter() {
+        let is_there = plan.spec.node == node;
+        forget_vms(tx, plan.id, |_, vm| is_there || record_of(vm, plan.id).is_some_and(|record| record.is_on(node)));
+        if is_there {
+            let mut plan = plan.clone();
+            plan.backup.last_success_ms = None;
+            plan.verify.last_success_ms = None;
+            plan.rounds = None;
+            plan.last_upkeep_ms = None;
+            store_plan(tx, plan);
+        }
+    }
+}
+
 fn draft(tx: &mut Transaction<'_>, name: &str) -> Result<Plan, Refusal> {
     name::check(name)?;
     let plans = &mut tx.state.plans;

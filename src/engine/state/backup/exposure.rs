@@ -191,6 +191,10 @@ impl State {
 }
 
 impl BackupRecord {
+    pub(super) fn is_on(&self, node: &str) -> bool {
+        self.point.as_ref().is_some_and(|point| point.node == node)
+    }
+
     fn point_in(&self, plan: &Plan) -> Option<&RecoveryPoint> {
         self.point.as_deref().filter(|point| point.node == plan.spec.node && point.dir == plan.spec.dir)
     }

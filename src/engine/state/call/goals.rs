@@ -36,6 +36,7 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
         Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
         Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
+        Command::Node { node, verb: NodeVerb::UndrainAndReturn, .. } => call.expect(Goal::VmsReturned(*node)),
         Command::Recover { node, request } => add_recoveries(call, state, *node, request),
         Command::Hostdev { name, verb: HostdevVerb::Set { .. } } if stores_warnings => {
             stored_warnings::holders_without_right(state, name).into_iter().for_each(|text| call.warn(text));
@@ -81,7 +82,8 @@ pub(super) fn vm_to_configure<'s>(state: &'s State, command: &Command) -> Option
     let id = match command {
         Command::Vm { vm, verb: VmVerb::Device(DeviceVerb::Eject { .. } | DeviceVerb::Insert { .. }), .. } => *vm,
         Command::Vm { vm, verb: VmVerb::Set { changes, .. }, .. } => {
-            if changes.iops.is_none() && changes.bandwidth.is_none() {
+            let unsets_limit = changes.unsets("iops") || changes.unsets("bandwidth");
+            if changes.iops.is_none() && changes.bandwidth.is_none() && !unsets_limit {
                 return None;
             }
             *vm

@@ -38,6 +38,7 @@ impl Judge<'_> {
             Goal::Found(volume) => self.volume_ready(volume, None),
             Goal::Drained(node) => self.drained(node, false),
             Goal::NodeRemoved(node) => self.drained(node, true),
+            Goal::VmsReturned(node) => self.vms_returned(node),
             Goal::Run(plan, task, run) => self.run(plan, task, run),
         }
     }
@@ -187,6 +188,14 @@ impl Judge<'_> {
             NodeScheduleState::Drained if !leaves => Ok(Progress::Reached),
             _ => Err(Refusal::busy(format!("the drain of node '{}' was cancelled", node.name))),
         }
+    }
+
+    fn vms_returned(&self, id: NodeId) -> Verdict {
+        let node = self.state.nodes.get(id).ok_or_else(|| Refusal::not_found("the node was removed first"))?;
+        if node.is_taking_vms_back() {
+            return Ok(Progress::Pending);
+        }
+        self.state.check_vms_are_back(node).map(|()| Progress::Reached)
     }
 
     fn run(&self, id: PlanId, task: Task, run: u64) -> Verdict {

@@ -69,6 +69,8 @@ enum Goal {
     NodeRemoved(NodeId),
     /// The run with this id has ended.
     Run(PlanId, Task, u64),
+    /// The VMs of the node's last drain are back.
+    VmsReturned(NodeId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +125,7 @@ impl Goal {
         match *self {
             Goal::Vm(vm, _) => Watched::Vm(vm),
             Goal::Merged(volume, ..) | Goal::Found(volume) => Watched::Volume(volume),
-            Goal::Drained(node) | Goal::NodeRemoved(node) => Watched::Node(node),
+            Goal::Drained(node) | Goal::NodeRemoved(node) | Goal::VmsReturned(node) => Watched::Node(node),
             Goal::Run(plan, ..) => Watched::Plan(plan),
         }
     }

@@ -46,6 +46,7 @@ impl State {
             Goal::Vm(vm, goal) => self.stall_of_vm(self.vms.get(*vm)?, goal),
             Goal::Merged(volume, ..) | Goal::Found(volume) => self.stall_of_volume(self.volumes.get(*volume)?),
             Goal::Drained(node) | Goal::NodeRemoved(node) => self.stall_of_drain(self.nodes.get(*node)?),
+            Goal::VmsReturned(node) => self.stall_of_node(Some(*node)),
             Goal::Run(plan, ..) => self.stall_of_node(Some(self.nodes.named(&self.plans.get(*plan)?.spec.node)?.id)),
         }
     }

@@ -21,6 +21,7 @@ impl Command {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::Risk { .. }
+            | Command::Node { verb: crate::NodeVerb::UndrainAndReturn, .. }
             | Command::ClusterKey { verb: KeyVerb::Exported { .. } }
             | Command::Hook { verb: HookVerb::SetOwner { .. }, .. } => RULES_RISKS,
             Command::JobReport { report: JobReport::Ended { exit }, .. } if exit.has_counts() => RULES_RISKS,

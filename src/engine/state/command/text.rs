@@ -348,6 +348,7 @@ impl fmt::Display for NodeVerb {
             NodeVerb::Undrain => "undrain",
             NodeVerb::Leave => "leave",
             NodeVerb::Forget => "forget",
+            NodeVerb::UndrainAndReturn => "undrain return=yes",
         })
     }
 }

@@ -58,6 +58,10 @@ impl Hooks {
         let all = self.iter().map(|hook| (hook.id, Arc::new(paused(hook)))).collect();
         self.all = all;
     }
+
+    pub(crate) fn skip_messages(&mut self, count: u64) {
+        self.last_message += count;
+    }
 }
 
 /// Why a hook does not get the events that match its patterns. It still gets test messages.

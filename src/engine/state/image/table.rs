@@ -118,6 +118,10 @@ impl Images {
         self.last_id += 1;
         ImageId(self.last_id)
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id += count;
+    }
 }
 
 fn importer(image: &Image) -> Option<Arc<str>> {

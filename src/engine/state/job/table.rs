@@ -240,6 +240,10 @@ impl Jobs {
         let notifying = (!self.notifying.is_empty()).then(|| now.millis());
         self.first_timer().map(|(ms, _)| ms).into_iter().chain(notifying).min()
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id += count;
+    }
 }
 
 impl Jobs {

@@ -3,7 +3,7 @@
 use super::clock::report_clock;
 use super::upgrade::raise_rules;
 use super::{ARCH_BYTES_MAX, HOST_BOOT_BYTES_MAX, RATIO_PERCENT};
-use crate::backup::apply::{fail_runs_on_removed_node, request_final_save};
+use crate::backup::apply::{fail_runs_on_removed_node, forget_backups_on, request_final_save};
 use crate::clocks::ClockReport;
 use crate::hostdev::apply::drop_devices_of;
 use crate::job::lifecycle::mark_jobs_lost;
@@ -13,6 +13,7 @@ use crate::operation::migration::apply::{fail_migrations_of, prepare_drain};
 use crate::operation::storage_move::show_pauses_on;
 use crate::recovery::needs_final_save;
 use crate::scheduler::capacity::capacity_freed;
+use crate::scheduler::drain_return;
 use crate::secret::keys::lose_keys_on;
 use crate::transaction::Transaction;
 use crate::vm::lifecycle::{cancel_moves_to, change_vms_on, forget_health_on, lose_disks_of};
@@ -100,6 +101,10 @@ pub(crate) fn node_verb(
              learner",
             node.name
         ))),
+        NodeVerb::Promote if node.is_dropped() => Err(Refusal::busy(format!(
+            "node '{}' cannot change its role: it was dropped; forget it, and let its host join again",
+            node.name
+        ))),
         NodeVerb::Promote if node.role == NodeRole::Voter => Ok(Reply::Unchanged),
         NodeVerb::Promote => {
             tx.state.nodes.check_voter_limit()?;
@@ -144,6 +149,10 @@ pub(crate) fn node_verb(
         NodeVerb::Drain if node.schedule == NodeScheduleState::Drained => Ok(Reply::Unchanged),
         NodeVerb::Drain => set_schedule_state(tx, &node, NodeScheduleState::Draining, EventKind::Draining),
         NodeVerb::Undrain => set_schedule_state(tx, &node, NodeScheduleState::Open, EventKind::Undrained),
+        NodeVerb::UndrainAndReturn => {
+            set_schedule_state(tx, &node, NodeScheduleState::Open, EventKind::Undrained)?;
+            drain_return::begin(tx, id).map(|()| Reply::Done)
+        }
         NodeVerb::Leave => {
             check_majority_without(tx, &node)?;
             tx.state.check_no_last_key(&node)?;
@@ -170,6 +179,7 @@ fn set_schedule_state(
     }
     if schedule.is_draining() && !node.schedule.is_draining() {
         prepare_drain(tx, node.id);
+        drain_return::record_vms(tx, node.id);
     }
     tx.cx.unsettled_volumes.extend(tx.state.volumes.on_node(node.id).map(|volume| volume.id));
     // A move that is in progress completes without being tracked.
@@ -186,9 +196,10 @@ pub(crate) fn set_node(
     let node = node_to_change(tx, id, conditions)?;
     let labels = changes.labels.clone().unwrap_or_else(|| node.labels.clone());
     check_labels(&labels)?;
+    let removes_cpu_ratio = changes.cpus_percent == Some(0) && tx.rules().removes_cpu_ratios();
     let ratios = OvercommitRatios {
         memory_percent: changes.memory_percent.unwrap_or(node.ratios.memory_percent),
-        cpus_percent: changes.cpus_percent.or(node.ratios.cpus_percent),
+        cpus_percent: if removes_cpu_ratio { None } else { changes.cpus_percent.or(node.ratios.cpus_percent) },
         disk_percent: changes.disk_percent.unwrap_or(node.ratios.disk_percent),
     };
     let given = [Some(ratios.memory_percent), ratios.cpus_percent, Some(ratios.disk_percent)];
@@ -260,6 +271,9 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     if tx.rules().forgets_reports_of_removed_nodes() {
         fail_runs_on_removed_node(tx, &node.name);
         report_clock(tx, node.id, ClockReport::default());
+    }
+    if tx.rules().forgets_backups_of_removed_nodes() {
+        forget_backups_on(tx, &node.name);
     }
     search::node_changed(tx, node.id);
     follow_nodes(tx)?;

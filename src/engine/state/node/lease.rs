@@ -4,6 +4,7 @@ use super::apply::change_node;
 use crate::job::lifecycle::mark_jobs_lost;
 use crate::operation::migration::apply::fail_migrations_of;
 use crate::operation::storage_move::show_pauses_on;
+use crate::scheduler::drain_return;
 use crate::transaction::Transaction;
 use crate::vm::lifecycle::{change_vms_on, forget_health_on};
 use crate::volume::search;
@@ -88,6 +89,7 @@ pub(crate) fn renew_lease(tx: &mut Transaction<'_>, counter: u64, length_ms: u64
         node.lease = lease;
     }
     recovery::automatic::lease_renewed(tx);
+    drain_return::advance(tx, tx.cx.node);
     Ok(Reply::Done)
 }
 

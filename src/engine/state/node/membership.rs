@@ -78,6 +78,8 @@ pub enum NodeVerb {
     /// Removes a permanently failed node: its VMs start elsewhere and its disks are lost. Rejected while the node is
     /// live.
     Forget,
+    /// Like `Undrain`, and then migrates the VMs of the last drain back.
+    UndrainAndReturn,
 }
 
 /// The fields of [`crate::Command::NodeJoin`].
@@ -200,7 +202,10 @@ pub(crate) fn replace_raft_id(tx: &mut Transaction<'_>, id: NodeId, previous: Ra
         return Ok(Reply::Created(node.raft.0));
     }
     tx.state.nodes.last_raft = raft.0;
-    change_node(tx, id, EventKind::NewStore, |node| node.raft = raft)?;
+    change_node(tx, id, EventKind::NewStore, |node| {
+        node.raft = raft;
+        node.exclusion.take_if(|exclusion| *exclusion == super::Exclusion::MustRejoin);
+    })?;
     Ok(Reply::Created(raft.0))
 }
 

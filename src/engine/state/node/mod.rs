@@ -2,6 +2,7 @@
 
 pub(super) mod apply;
 pub(crate) mod clock;
+pub mod forced_quorum;
 pub(super) mod health;
 pub(super) mod invariants;
 pub(super) mod lease;
@@ -15,6 +16,7 @@ use super::rules::RULES_POSITIONAL;
 use super::{
     AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, Platform, RaftId, State, Subject, VmId,
 };
+use crate::scheduler::drain_return::LastDrain;
 use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -97,8 +99,19 @@ pub struct NodeChanges {
     /// Sorted and unique.
     pub labels: Option<Vec<String>>,
     pub memory_percent: Option<u32>,
+    /// 0 removes the ratio.
     pub cpus_percent: Option<u32>,
     pub disk_percent: Option<u32>,
+}
+
+/// What a forced quorum has done to another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Exclusion {
+    /// It was a voter, and may have gone on with the old log. Its certificate is refused. Its record stays until it is
+    /// forgotten, so that its VMs can be recovered.
+    Dropped,
+    /// It is a learner with the old log, and must rejoin with an empty store.
+    MustRejoin,
 }
 
 /// A host in the cluster.
@@ -165,6 +178,11 @@ pub struct Node {
     /// Its host is shutting down. It accepts no work, but stays up until its VMs with `ha=restore` are saved.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub is_shutting_down: bool,
+    /// Set if another node has made itself the only voter.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub exclusion: Option<Exclusion>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub last_drain: Arc<LastDrain>,
 }
 
 impl Node {
@@ -203,7 +221,13 @@ impl Node {
             platform: Arc::default(),
             renewed_ms: 0,
             is_shutting_down: false,
+            exclusion: None,
+            last_drain: Arc::default(),
         }
+    }
+
+    pub fn is_dropped(&self) -> bool {
+        self.exclusion == Some(Exclusion::Dropped)
     }
 
     /// True if the node is up and its lease has not expired.

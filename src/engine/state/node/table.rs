@@ -2,6 +2,7 @@
 
 use super::votes::VoterRecord;
 use crate::restore::FirstNode;
+use crate::scheduler::drain_return::LastDrain;
 use crate::support::index::update_index;
 use crate::support::sub_state::stored_as;
 use crate::transaction::context::Context;
@@ -63,7 +64,7 @@ impl Nodes {
 
     /// The node that a certificate identifies. Both name and id must match, because a name can be reused.
     pub fn for_certificate(&self, name: &str, number: Option<u64>) -> Option<&Node> {
-        self.all.get(&NodeId(number?)).filter(|node| node.name == name)
+        self.all.get(&NodeId(number?)).filter(|node| node.name == name && !node.is_dropped())
     }
 
     /// All nodes, in id order.
@@ -76,10 +77,10 @@ impl Nodes {
         self.all.values().filter(|node| node.role == NodeRole::Voter)
     }
 
-    /// Whether a node with this id has been removed. False for an id that this replica has not seen yet, such as a node
-    /// that has just joined.
+    /// Whether a node with this id has been removed or dropped. False for an id that this replica has not seen yet,
+    /// such as a node that has just joined.
     pub fn is_removed(&self, id: NodeId) -> bool {
-        id.0 <= self.last_id && !self.all.contains_key(&id)
+        id.0 <= self.last_id && self.all.get(&id).is_none_or(Node::is_dropped)
     }
 
     /// The ids of all removed nodes.
@@ -191,6 +192,12 @@ impl Nodes {
         let subject = Subject::Node(id, node.name.as_str().into());
         cx.event(subject, event);
         Ok(())
+    }
+
+    pub(crate) fn set_last_drain(&mut self, id: NodeId, drain: LastDrain) {
+        if let Some(node) = self.all.get_mut(&id) {
+            node.last_drain = drain.into();
+        }
     }
 
     pub(crate) fn set_moving_vm(&mut self, id: NodeId, moving: Option<VmId>) {

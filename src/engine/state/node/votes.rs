@@ -31,6 +31,12 @@ pub(crate) struct VoterRecord {
     recorded_seq: u64,
 }
 
+impl VoterRecord {
+    pub(super) fn of_only_voter(raft: RaftId, recorded_seq: u64) -> VoterRecord {
+        VoterRecord { voters: OrdSet::unit(raft), next: None, recorded_seq }
+    }
+}
+
 /// The Raft membership as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftMembers {

@@ -199,4 +199,8 @@ impl Operations {
             self.all.remove(&oldest);
         }
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id += count;
+    }
 }

@@ -6,7 +6,7 @@ use super::apply::begin;
 use super::policy::{next_schedule, wants_restore};
 use super::{Automatic, Choices, Outcome};
 use crate::transaction::Transaction;
-use crate::{EventKind, HaPolicy, Node, OperationKind, Vm, VmDraft, VmTransition};
+use crate::{ActualState, EventKind, HaPolicy, Node, OperationKind, Vm, VmDraft, VmTransition};
 use blixard_text::time::rfc3339;
 use blixard_util::mutants::{Mutant, injected};
 
@@ -44,8 +44,11 @@ fn step(tx: &mut Transaction<'_>, vm: &Vm, node: &Node) {
     if !wants_restore(vm) {
         // Its owner has stopped it, or has changed ha=.
         if vm.recovery.schedule().is_some() {
-            tx.update_vm(vm.id, |_, vm| {
+            tx.update_vm(vm.id, |tx, vm| {
                 vm.recovery.record = None;
+                if vm.power.actual == ActualState::Stopped && tx.rules().clears_errors_of_dropped_recoveries() {
+                    vm.power.error = None;
+                }
                 vm.power.explain_wait(&format!("node '{}' is lost; see 'blixard node recover'", node.name));
                 VmTransition::Observed
             });

@@ -45,6 +45,28 @@ impl State {
         vms
     }
 
+    /// The same VMs in the order in which they are needed: by `priority=`, but each after those of its `after=`.
+    pub fn recovering_in_order(&self, target: NodeId) -> Vec<&Vm> {
+        let mut by_priority = self.recovering_to(target);
+        by_priority.sort_by_key(|vm| std::cmp::Reverse((runs_after_recovery(vm), vm.spec.priority)));
+        let recovering = BTreeSet::from_iter(by_priority.iter().map(|vm| vm.id));
+
+        // A depth-first search, which also passes through the VMs of other nodes.
+        let (mut ordered, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut pending = Vec::from_iter(by_priority.into_iter().rev().map(|vm| (vm, false)));
+        while let Some((vm, has_predecessors_listed)) = pending.pop() {
+            if has_predecessors_listed {
+                ordered.push(vm);
+            } else if seen.insert(vm.id) {
+                pending.push((vm, true));
+                let predecessors = vm.spec.service.after.iter().filter_map(|name| self.predecessor(&vm.owner, name));
+                pending.extend(predecessors.map(|other| (other, false)));
+            }
+        }
+        ordered.retain(|vm| recovering.contains(&vm.id));
+        ordered
+    }
+
     /// The VM's local disks on the node.
     pub fn lost_disks(&self, vm: &Vm, node: NodeId) -> Vec<DiskKey> {
         let mut disks = Vec::new();

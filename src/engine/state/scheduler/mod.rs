@@ -6,6 +6,7 @@
 pub(super) mod backfill;
 pub(super) mod capacity;
 pub(crate) mod compatibility;
+pub(crate) mod drain_return;
 pub(super) mod filter_reason;
 pub(super) mod hostdevs;
 pub(super) mod invariants;

@@ -59,4 +59,8 @@ impl Users {
         let missing = || Refusal::not_found(format!("user '{}' was not found", shown(name)));
         self.all.get(name).cloned().ok_or_else(missing)
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id += count;
+    }
 }

@@ -59,7 +59,7 @@ pub(crate) fn set_vm(
         change = VmTransition::Changed(EventKind::Set);
     }
     // Even the same value starts the time again.
-    if changes.expires_ms.is_some() {
+    if changes.expires_ms.is_some() || changes.unsets("expires") {
         vm.expires_at_ms = vm.spec.expiry_ms(tx.cx.now);
         change = VmTransition::Changed(EventKind::Set);
     }

@@ -316,6 +316,10 @@ impl Vms {
         }
         Ok(VmId(self.last_id + 1))
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id += count;
+    }
 }
 
 impl Vms {

@@ -16,6 +16,7 @@ mod failover;
 mod manual;
 pub(super) mod migration;
 mod no_quorum;
+mod replacement;
 mod recovery;
 mod root_disks;
 mod shared_storage;

@@ -19,7 +19,7 @@ fn a_guest_keeps_its_name_server_and_is_powered_off() {
 
     let alpha = &mut nodes[0];
     alpha.spawn(&["--http", "127.0.0.1:5680"]);
-    let reason = "alpha has no quorum, and waits for the voters beta, gamma;";
+    let reason = "alpha has no quorum, and waits for the voters beta at 10.98.0.2!5640, gamma at 10.98.0.3!5640;";
     let run = |arguments: &[&str]| {
         let output = alpha.command(arguments).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()

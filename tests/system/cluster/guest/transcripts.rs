@@ -128,6 +128,11 @@ fn files_are_read_from_snapshots_and_backups() {
 }
 
 #[test]
+fn a_drained_host_gets_its_vms_back() {
+    run(local, 3, "drain-return");
+}
+
+#[test]
 fn a_web_site_and_a_maildir_are_put_back() {
     run(local, 1, "services put-back");
 }

@@ -54,9 +54,9 @@ impl Dnsmasq {
         Ok(Process::open(id.pid, id.start_ticks)?.map(|process| Dnsmasq { id, process }))
     }
 
-    /// True if an upgrade has replaced its program.
+    /// True if an upgrade has replaced its program or one of its libraries.
     pub(super) fn is_outdated(&self) -> bool {
-        std::fs::metadata(format!("/proc/{}/exe", self.id.pid)).is_ok_and(|program| program.nlink() == 0)
+        std::fs::read_to_string(format!("/proc/{}/maps", self.id.pid)).is_ok_and(|maps| runs_deleted_code(&maps))
     }
 
     /// Makes dnsmasq reread its hosts files.
@@ -108,6 +108,12 @@ pub fn dnsmasq_processes(names: &Names) -> io::Result<Vec<(u64, DnsmasqId)>> {
     Ok(found)
 }
 
+/// `maps` has lines of `ADDRESSES PERMISSIONS OFFSET DEVICE INODE PATH`; see proc_pid_maps(5).
+fn runs_deleted_code(maps: &str) -> bool {
+    let is_code = |line: &&str| line.split(' ').nth(1).is_some_and(|permissions| permissions.contains('x'));
+    maps.lines().filter(is_code).any(|line| line.ends_with(" (deleted)"))
+}
+
 fn pool_in(names: &Names, command_line: &[u8]) -> Option<u64> {
     let line = String::from_utf8_lossy(command_line);
     let bridge = line.split('\0').find_map(|word| word.strip_prefix(INTERFACE_OPTION))?;
@@ -149,6 +155,13 @@ async fn await_start(child: &mut Child) -> Result<(), HostError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replaced_library_is_outdated_code_but_a_deleted_data_file_is_not() {
+        assert!(runs_deleted_code("7f00-7f10 r-xp 00026000 fe:00 1317   /usr/lib/libc.so.6 (deleted)\n"));
+        assert!(!runs_deleted_code("7f00-7f10 r--s 00000000 fe:00 1317   /var/cache/nscd/hosts (deleted)\n"));
+        assert!(!runs_deleted_code("7f00-7f10 r-xp 00026000 fe:00 1317   /usr/lib/libc.so.6\n"));
+    }
 
     #[test]
     fn a_process_belongs_to_the_node_of_its_bridge() {

@@ -32,6 +32,7 @@ use crate::support::rare::Rare;
 use crate::{
     Allocation, AllowRule, DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, HealthCheck, OnUnhealthy, PortForward, TreeAccess,
 };
+use blixard_text::Attr;
 use blixard_text::{Refusal, attrs::quote, duration, size, ssh_key};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
@@ -234,6 +235,9 @@ spec_and_changes! {
         pub force: bool,
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         pub list_edits: Vec<ListEdit>,
+        /// The attributes that go back to their defaults.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub unset: Vec<String>,
     }
 }
 
@@ -321,6 +325,11 @@ impl VmSpec {
             spec.service.cmd = None;
             spec.service.argv.clear();
         }
+        changes.unset.iter().for_each(|name| VmSpec::ATTRIBUTES.reset(&mut spec, name));
+        if changes.unsets("tree") && self.tree.is_some() {
+            // Unlike no value, this unmounts the tree in a running guest.
+            spec.tree = Some(TreeAccess::None);
+        }
         VmSpec::ATTRIBUTES.apply(&mut spec, changes);
         if let Some(added) = changes.added_disk_bytes {
             spec.disk_bytes = Some(spec.disk_bytes.unwrap_or_default().saturating_add(added));
@@ -372,15 +381,42 @@ impl fmt::Display for VmSpec {
     }
 }
 
+/// Every VM has a value for these, which the cluster has chosen if the user gave none.
+const NEVER_UNSET: [&str; 4] = ["disk", "firmware", "hardware", "mac"];
+
 impl SpecChanges {
+    /// Parses the attributes of `set`. An empty value removes an optional one.
+    pub fn parse(&mut self, attrs: &[Attr]) -> Result<(), Refusal> {
+        for attr in attrs {
+            let Err(refusal) = VmSpec::ATTRIBUTES.parse_given(self, std::slice::from_ref(attr)) else { continue };
+            let name = attr.key.as_str();
+            if attr.value.as_deref() != Some("") || !VmSpec::ATTRIBUTES.is_optional(name) {
+                return Err(refusal);
+            }
+            if NEVER_UNSET.contains(&name) {
+                return Err(Refusal::invalid(format!("invalid {name}=: a VM cannot be without it; give a value")));
+            }
+            self.unset.push(name.to_owned());
+        }
+        Ok(())
+    }
+
+    pub fn unsets(&self, attribute: &str) -> bool {
+        self.unset.iter().any(|name| name == attribute)
+    }
+
     pub(crate) fn is_users_or_expiry(&self) -> bool {
         let mut others = SpecChanges { users: None, expires_ms: None, ..self.clone() };
         others.list_edits.retain(|edit| edit.attribute != "users");
+        others.unset.retain(|name| name != "expires");
         others == SpecChanges::default()
     }
 
     /// The rules that these changes need.
     pub(crate) fn since(&self) -> u8 {
+        if !self.unset.is_empty() {
+            return crate::rules::RULES_RISKS;
+        }
         let attributes = VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN).max(layout_since(self.hardware));
         let attributes = attributes.max(checks_since(self.checks.as_deref().unwrap_or_default()));
         let attributes = attributes.max(egress_since(self.egress.as_deref().unwrap_or_default()));
@@ -430,6 +466,7 @@ impl fmt::Display for SpecChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         VmSpec::ATTRIBUTES.print_changes_as(self, f, |attribute| self.key_of(attribute))?;
         self.list_edits.iter().try_for_each(|edit| edit.fmt(f))?;
+        self.unset.iter().try_for_each(|name| write!(f, " {name}=''"))?;
         self.added_disk_bytes.iter().try_for_each(|bytes| write!(f, " disk=+{}", size::print(*bytes)))?;
         if self.force {
             f.write_str(" force=yes")?;

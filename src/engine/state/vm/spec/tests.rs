@@ -43,7 +43,7 @@ fn every_field_has_a_row() {
     .concat();
     assert_eq!(
         not_settable,
-        ["added_disk_bytes", "owner", "force", "list_edits"],
+        ["added_disk_bytes", "owner", "force", "list_edits", "unset"],
         "the verb parses these; other rows must be settable!"
     );
 }
@@ -204,6 +204,23 @@ fn an_empty_value_clears_an_attribute() {
     assert_eq!(changes(line).to_string(), line);
     assert_eq!(spec(&line.replace("cdrom=''", "")), VmSpec::default());
     TABLE.parse(&mut VmSpec::default(), &parse_line("cdrom=''").unwrap()).unwrap_err();
+}
+
+#[test]
+fn an_empty_value_removes_every_optional_attribute() {
+    let (full, _) = TABLE.with_every_attribute();
+    let mut refused = Vec::new();
+    for name in TABLE.names_set_in(&full).filter(|name| TABLE.settable_names().as_slice().contains(name)) {
+        let mut changes = SpecChanges::default();
+        if changes.parse(&parse_line(&format!("{name}=")).unwrap()).is_err() {
+            refused.push(name);
+            continue;
+        }
+        let new = full.with_changes(&changes);
+        let is_off = name == "tree" && new.tree == Some(TreeAccess::None);
+        assert!(is_off || !TABLE.names_set_in(&new).any(|kept| kept == name), "{name}");
+    }
+    assert_eq!(refused.join(" "), "image cpus memory disk restart grace ha place priority firmware hardware mac");
 }
 
 #[test]

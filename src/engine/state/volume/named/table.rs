@@ -237,6 +237,10 @@ impl NamedVolumes {
         let shared = |volume: &NamedVolume| Some((volume.shared_storage.clone()?, volume.space_bytes()));
         self.shared_bytes.update(old.and_then(shared), new.and_then(shared));
     }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.records.last_id += count;
+    }
 }
 
 impl NamedVolume {
