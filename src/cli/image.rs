@@ -21,6 +21,7 @@ use std::io::{self, Read, Seek};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the progress bar is redrawn.
@@ -54,6 +55,9 @@ pub enum ImageCommand {
     #[command(visible_alias = "create", override_usage = IMPORT_USAGE)]
     #[command(arg = crate::yes::flag())]
     Import(Import),
+    /// Build a container image from a Dockerfile, with Buildah in a VM of your own
+    #[command(arg = crate::yes::flag())]
+    Build(Box<crate::build::Build>),
     /// Delete the replaced versions of images that no VM, snapshot or job needs, and print their names
     #[command(arg = crate::yes::flag())]
     Prune {
@@ -75,6 +79,9 @@ pub struct Import {
     /// If the image exists, replace it with a new version, by default from the same source; existing VMs keep theirs
     #[arg(long)]
     update: bool,
+    /// It stands in for standard input.
+    #[arg(skip)]
+    pipe: Option<Arc<io::PipeReader>>,
 }
 
 /// A local file or pipe to upload.
@@ -90,13 +97,34 @@ pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), 
         ImageCommand::Import(import) if import.is_tiny() => tiny::import(client).await,
         ImageCommand::Import(import) if import.starts_with_source(client).await? => import.named()?.run(client).await,
         ImageCommand::Import(import) => import.run(client).await,
+        ImageCommand::Build(_) => Err(Failure::InvalidArguments("'image build' is no step of another command")),
         ImageCommand::Prune { names } => prune(client, names).await,
     }
 }
 
 /// As `image import --update NAME`. Returns the word for the outcome.
 pub(super) async fn pull(client: &Cluster, name: &str) -> Result<&'static str, Failure> {
-    Import { name: name.to_owned(), words: Vec::new(), update: true }.import_or_update(client).await
+    Import { name: name.to_owned(), words: Vec::new(), update: true, pipe: None }.import_or_update(client).await
+}
+
+/// As `image import --update NAME -`, from a pipe. A new image is private to `owner`. Returns the word for the outcome.
+pub(super) async fn import_pipe(
+    client: &Cluster,
+    name: &str,
+    owner: &str,
+    pipe: io::PipeReader,
+) -> Result<&'static str, Failure> {
+    // Two builds of one image take turns.
+    for directory in [directory(name)?, directory(&name::of_update(name))?] {
+        if client.find::<Image>(&directory).await?.is_some_and(|image| image.state == ImageState::Importing) {
+            let _has_ended_somehow = client.settle(&directory).await;
+        }
+    }
+    let is_new = client.find::<Image>(&directory(name)?).await?.is_none_or(|old| old.state == ImageState::Failed);
+    let mut words = vec!["-".to_owned()];
+    words.extend(is_new.then(|| format!("users={owner}")));
+    let import = Import { name: name.to_owned(), words, update: true, pipe: Some(Arc::new(pipe)) };
+    import.import_or_update(client).await
 }
 
 /// The command that gets an image which the cluster lacks. `image` may be another tool's name, such as `nginx:1.27`.
@@ -209,7 +237,7 @@ impl Import {
             print_error(format_args!("the image's name is '{name}'"));
         }
         let attrs = self.words.iter().filter(|word| !word.starts_with("name="));
-        Ok(Import { name, words: std::iter::once(&self.name).chain(attrs).cloned().collect(), update: self.update })
+        Ok(Import { name, words: std::iter::once(&self.name).chain(attrs).cloned().collect(), ..self.clone() })
     }
 
     fn source(&self) -> Option<&String> {
@@ -358,7 +386,11 @@ impl Import {
                 return Err(Failure::InvalidArguments("give a file, url=, catalogue= or from=, but only one of them"));
             }
             Some(path) => {
-                let opened = Input::open(path).map_err(|error| Failure::LocalFile { path: path.into(), error })?;
+                let opened = match &self.pipe {
+                    Some(pipe) => Input::of_pipe(pipe),
+                    None => Input::open(path),
+                };
+                let opened = opened.map_err(|error| Failure::LocalFile { path: path.into(), error })?;
                 if !self.has("size=") {
                     words.push(opened.size_bytes.map_or("size=later".to_owned(), |bytes| format!("size={bytes}")));
                 }
@@ -396,6 +428,10 @@ impl Input {
         // Standard input may be a file that was partly read already.
         let size_bytes = (metadata.is_file() && path != "-").then_some(metadata.len());
         Ok(Input { path: path.into(), file, size_bytes })
+    }
+
+    fn of_pipe(pipe: &io::PipeReader) -> io::Result<Input> {
+        Ok(Input { path: "-".into(), file: pipe.as_fd().try_clone_to_owned()?.into(), size_bytes: None })
     }
 
     fn is_pipe(&self) -> bool {

@@ -8,6 +8,7 @@
 mod args;
 mod attributes;
 mod backup;
+mod build;
 mod client;
 mod completion;
 mod context;

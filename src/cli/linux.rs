@@ -1,8 +1,12 @@
 //! The commands and helper processes that mount something, which only Linux has. `not_linux.rs` stands in for them.
 
+use crate::build::Build;
 use crate::client::{self, ConnectArgs};
 use crate::dump::Dump;
 use crate::guest_access::{Cpu, Share, holder};
+use crate::vms::launch::Launch;
+use crate::vms::launch_shares;
+use crate::vms::launch_words::NewVm;
 use crate::{jobs, mount, mount_helper};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::exit_code;
@@ -113,6 +117,22 @@ async fn run_share(mut at: ConnectArgs, share: &Share) -> Result<ExitCode, Failu
     let is_local = !at.resolve(None).map_err(Failure::Context)?.0.uses_tls();
     explained(&client, share.run(&client, is_local, &identity_files(&at), async || at.connect(false).await)).await?;
     Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn launch_with_shares(at: &ConnectArgs, launch: &Launch, new: &NewVm) -> Result<ExitCode, Failure> {
+    let mut at = at.clone();
+    let _identity = keep_identity_readable(&mut at)?;
+    let client = at.connect(false).await?;
+    let connect = async || at.connect(false).await;
+    explained(&client, launch_shares::run(&client, launch, new, &identity_files(&at), connect)).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn build(at: &ConnectArgs, build: &Build) -> Result<ExitCode, Failure> {
+    let mut at = at.clone();
+    let _identity = keep_identity_readable(&mut at)?;
+    let client = at.connect(false).await?;
+    explained(&client, build.run(&client, &identity_files(&at), &at.as_arguments()?)).await
 }
 
 /// An identity such as `/dev/fd/3` or `<(pass show blixard)` gets a path that other processes and later

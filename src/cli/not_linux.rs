@@ -1,7 +1,11 @@
 //! Stands in for `linux.rs` on other systems. They lack the FUSE mount, and the system calls that confine a guest to a
 //! shared directory.
 
+use crate::build::Build;
 use crate::client::ConnectArgs;
+use crate::vms::launch::Launch;
+use crate::vms::launch_words::NewVm;
+use blixard_command::failure::Failure;
 use blixard_command::output::exit_code;
 use clap::{Args, Subcommand};
 use std::ffi::OsString;
@@ -27,6 +31,14 @@ pub(super) struct AnyArguments {
 
 pub(super) fn run_helper() -> Option<ExitCode> {
     None
+}
+
+pub(super) async fn launch_with_shares(_at: &ConnectArgs, _launch: &Launch, _new: &NewVm) -> Result<ExitCode, Failure> {
+    Err(Failure::InvalidArguments("-v ./DIR works only on Linux; use a volume and 'blixard cp -r'"))
+}
+
+pub(super) async fn build(_at: &ConnectArgs, _build: &Build) -> Result<ExitCode, Failure> {
+    Err(Failure::InvalidArguments("'image build' works only on Linux; use 'docker save' and 'blixard image import'"))
 }
 
 impl LinuxCommand {

@@ -107,6 +107,9 @@ impl ForcedQuorum {
             let answers = if self.answering.contains(&node.id) { "; IT STILL ANSWERS" } else { "" };
             text += &format!("  {} at {}, with {vms} VMs{answers}\n", node.name, node.address);
         }
+        if self.dir.path().join("log").join(raft::REJOIN_MARKER).exists() {
+            text += "THIS NODE'S STORE IS KNOWN TO BE OUTDATED OR DAMAGED. Use another voter's if one has survived.\n";
+        }
         text + &format!(
             "The log here ends at entry {} of {}. Whatever they have committed later is lost, such as new VMs, \
              OpenTofu states, and revocations of certificates and tokens.\n\

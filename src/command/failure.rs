@@ -55,6 +55,9 @@ pub enum Failure {
     OutputUnreachable { job: String, node: String },
     #[error("{0}")]
     GuestAccess(String),
+    /// The guest cannot take this share, so another attempt would fail too.
+    #[error("{0}")]
+    ShareRefused(String),
     /// The reader of standard output has exited. This is not reported as an error.
     #[error("the output pipe was closed")]
     PipeClosed,

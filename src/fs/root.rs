@@ -287,6 +287,7 @@ static VERBS: &[Verb] = &[
             "proxy",
             "proxy-resolves",
             "no-proxy",
+            "builder-image",
             "default-quota",
         ],
         help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool; \
@@ -303,6 +304,7 @@ static VERBS: &[Verb] = &[
                acme-budget=N is how many new names in the domain get a certificate in a week, and 0 is the default; \
                proxy=http://HOST:PORT is the way to names in egress= and to the ACME server, except for those in \
                no-proxy=NAME,...; proxy-resolves=yes leaves it to the proxy which addresses those names may lead to; \
+               builder-image=IMAGE is the container image with Buildah in which 'image build' runs; \
                default-quota=vms-max=N,memory-max=SIZE,... is the quota that new users start with",
         action: VerbAction::Command(set),
     },
@@ -310,6 +312,13 @@ static VERBS: &[Verb] = &[
 
 fn parse_private_network(text: &str) -> Result<IpNetwork, Refusal> {
     parse_network(text).map_err(|reason| Refusal::invalid(format!("invalid network: {reason}")))
+}
+
+fn parse_optional_name(text: &str) -> Result<String, Refusal> {
+    if !text.is_empty() {
+        blixard_text::name::check(text)?;
+    }
+    Ok(text.to_owned())
 }
 
 fn parse_directory(text: &str) -> Result<String, Refusal> {
@@ -384,6 +393,7 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
         proxy: attributes.parsed("proxy", parse_proxy)?,
         proxy_resolves: attributes.parsed("proxy-resolves", yes_no::parse)?,
         no_proxy: attributes.parsed("no-proxy", |text| comma_list::parse(text, parse_direct_name))?,
+        builder_image: attributes.parsed("builder-image", parse_optional_name)?,
         default_quota: attributes.parsed("default-quota", users::parse_default_quota)?,
     };
     if changes == SettingsChanges::default() {
@@ -504,6 +514,7 @@ fn view(request: &RequestContext<'_>) -> view::ClusterStatus {
         proxy: settings.proxy.as_ref().map(|address| format!("http://{address}")),
         proxy_resolves: settings.proxy_resolves.then(|| yes_no::print(true).to_owned()),
         no_proxy: comma_list::print_any(&settings.no_proxy),
+        builder_image: owned(settings.builder_image.as_deref()),
         default_quota: non_empty(&state.users.default_quota().to_string()),
     })
 }
@@ -559,6 +570,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("proxy", view.proxy)
         .optional_line("proxy-resolves", view.proxy_resolves)
         .optional_line("no-proxy", view.no_proxy)
+        .optional_line("builder-image", view.builder_image)
         .optional_line("default-quota", view.default_quota);
     Ok(text.print())
 }

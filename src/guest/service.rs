@@ -20,6 +20,9 @@ pub const UNFILLED_MARKER: &str = ".blixard-unfilled";
 pub const RESTORED_SYSTEM: &str = "restored";
 /// `blixard-guest forget-share PATH` lets services start without a share with `--keep`.
 pub const FORGET_SHARE_ARGUMENT: &str = "forget-share";
+/// As the user of a share, the one that a container's service runs as. In any other guest it is root.
+pub const SERVICE_USER: &str = "@service";
+
 pub const BLOCK_BYTES: usize = 4096;
 pub const FRAME_BYTES_MAX: usize = 64 << 10;
 /// The limits of [`RunningService::unmounted_data`].
@@ -52,6 +55,8 @@ pub struct Settings {
     pub is_output_read: bool,
     /// The host understands [`Message::AwaitingShare`].
     pub awaits_shares: bool,
+    /// The mount points of the shares that the entry point waits for, even if they have never been mounted.
+    pub awaited_shares: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +84,7 @@ impl Settings {
         own.extend(self.is_pid1.map(|is_pid1| ("pid1", is_pid1.to_string())));
         own.push(("output-read", self.is_output_read.to_string()));
         own.push(("awaits-shares", self.awaits_shares.to_string()));
+        own.extend(self.awaited_shares.iter().map(|path| ("awaited-share", path.clone())));
         own.extend(self.unmounted.iter().map(|path| ("unmounted", path.clone())));
         own.extend(self.last_mounted.iter().map(|path| ("last-mounted", path.clone())));
         for Mount { serial, path, is_read_only } in &self.mounts {
@@ -105,6 +111,7 @@ impl Settings {
                 "pid1" => settings.is_pid1 = value.parse().ok(),
                 "output-read" => settings.is_output_read = value == "true",
                 "awaits-shares" => settings.awaits_shares = value == "true",
+                "awaited-share" => settings.awaited_shares.push(value.to_owned()),
                 "unmounted" => settings.unmounted.push(value.to_owned()),
                 "last-mounted" => settings.last_mounted.push(value.to_owned()),
                 "mount" | "mount-ro" => {
@@ -151,6 +158,8 @@ pub enum Message {
     },
     /// The entry point starts when the share with `--keep` has returned to this directory.
     AwaitingShare(String),
+    /// A command in the guest has ended the wait for one of [`Settings::awaited_shares`].
+    ShareGivenUp(String),
     Running(RunningService),
     /// The guest waits for the host to power it off.
     Failed(String),
@@ -209,6 +218,7 @@ impl Message {
             Message::Image => "image\n".to_owned(),
             Message::FileSystem { bytes } => format!("file-system={bytes}\n"),
             Message::AwaitingShare(path) => format!("awaiting-share={}\n", quote(path)),
+            Message::ShareGivenUp(path) => format!("share-given-up={}\n", quote(path)),
             Message::Running(service) => service.print(),
             Message::Failed(reason) => format!("failed={}\n", quote(reason)),
         }
@@ -222,6 +232,7 @@ impl Message {
             "image" => Some(Message::Image),
             "file-system" => Some(Message::FileSystem { bytes: first.value?.parse().ok()? }),
             "awaiting-share" => Some(Message::AwaitingShare(first.value?)),
+            "share-given-up" => Some(Message::ShareGivenUp(first.value?)),
             "steady" => Some(Message::Running(RunningService::parse(first.value?.parse().ok()?, words))),
             "failed" => Some(Message::Failed(first.value?)),
             _ => None,
@@ -341,6 +352,7 @@ mod tests {
                 system: Some("b".into()),
                 is_output_read: flag,
                 awaits_shares: flag,
+                awaited_shares: vec!["/app".to_owned()],
             };
             prop_assert!(Settings::decode(&settings.encode().unwrap()) == Some(settings));
 

@@ -47,7 +47,7 @@ impl PeerWatch {
             let mut asked = peers.wait_for(|peers| !peers.is_empty()).await.map_err(|error| error.to_string())?.clone();
             let has_quorum = self.engine.health().quorum;
             if has_quorum {
-                let silent = self.silent_voters(&mut renewals);
+                let silent = self.silent_members(&mut renewals);
                 asked.retain(|peer| silent.contains(&RaftId(peer.raft)));
             }
             let answering = Answering::default();
@@ -60,21 +60,22 @@ impl PeerWatch {
     }
 
     /// Empty unless this node is a voter, so that a thousand workers do not all dial a dead one.
-    fn silent_voters(&self, renewals: &mut Renewals) -> BTreeSet<RaftId> {
+    fn silent_members(&self, renewals: &mut Renewals) -> BTreeSet<RaftId> {
         let state = self.engine.state();
         let mut silent = BTreeSet::new();
         if state.nodes.get(NodeId(self.member.node)).is_none_or(|own| own.role != NodeRole::Voter) {
             return silent;
         }
         renewals.retain(|id, _| state.nodes.contains(*id));
-        for voter in state.nodes.voters() {
-            let newest = (voter.lease.counter, Instant::now());
-            let known = renewals.entry(voter.id).or_insert(newest);
+        // A learner that was a voter once can force a quorum too.
+        for member in state.nodes.iter().filter(|node| node.role != NodeRole::Worker) {
+            let newest = (member.lease.counter, Instant::now());
+            let known = renewals.entry(member.id).or_insert(newest);
             if known.0 != newest.0 {
                 *known = newest;
             }
             if known.1.elapsed() >= SILENCE {
-                silent.insert(voter.raft);
+                silent.insert(member.raft);
             }
         }
         silent

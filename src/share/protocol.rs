@@ -25,6 +25,8 @@ pub const SMALL_FILE_BYTES: u64 = 128 << 10;
 pub(crate) const BATCH_MAX: usize = 200;
 pub(crate) const NAME_BYTES_MAX: usize = 255;
 const FRAME_BYTES_MAX: usize = 1 << 20;
+/// The only reason in [`Request::Mounted`] that no longer holds after the guest's next boot.
+pub const SHUTTING_DOWN: &str = "it is shutting down";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Version {

@@ -52,6 +52,7 @@ mod rules;
 mod schedules;
 mod secrets;
 mod services;
+mod shares;
 mod sharing;
 mod snapshots;
 mod steps;

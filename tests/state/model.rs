@@ -605,6 +605,7 @@ impl Model {
             VmVerb::Address { .. } => "address",
             VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } => panic!("calls have their own model"),
             VmVerb::Update { .. } | VmVerb::Rollback => panic!("updates have their own model"),
+            VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => panic!("shares have their own model"),
             VmVerb::UndoRecovery { .. } => panic!("recoveries have their own model"),
             VmVerb::Device(_) | VmVerb::Move { .. } => panic!("devices have their own tests"),
             VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
@@ -702,7 +703,10 @@ impl Model {
                 panic!("the model has no disk images")
             }
             VmReport::HostdevProblems(_) => panic!("hostdevs have their own model"),
-            VmReport::FileSystems(_) | VmReport::EarlierProcessExited | VmReport::UnmountedData(_) => {
+            VmReport::FileSystems(_)
+            | VmReport::EarlierProcessExited
+            | VmReport::UnmountedData(_)
+            | VmReport::ShareForgotten { .. } => {
                 panic!("services have their own tests")
             }
             VmReport::QemuGaReady | VmReport::GuestAddresses(_) => panic!("foreign guests have their own tests"),

@@ -211,6 +211,8 @@ fn table_is_complete_and_closed() {
         VmVerb::Update { .. } | VmVerb::Rollback => {}
         // See operations/undo_recovery.rs.
         VmVerb::UndoRecovery { .. } => {}
+        // See shares.rs.
+        VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => {}
         // See devices.rs.
         VmVerb::Device(_) | VmVerb::Move { .. } => {}
         // They need a second node; see migration/.
@@ -239,7 +241,7 @@ fn table_is_complete_and_closed() {
         // They affect only VMs with idle=; see sleep.rs.
         VmReport::Idle | VmReport::Wake => {}
         // It affects only VMs with after=; see services.rs.
-        VmReport::EarlierProcessExited | VmReport::UnmountedData(_) => {}
+        VmReport::EarlierProcessExited | VmReport::UnmountedData(_) | VmReport::ShareForgotten { .. } => {}
         // It changes no state.
         VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) | VmReport::SshKeys { .. } => {}
         VmReport::DiskJob { .. } | VmReport::SnapshotDue { .. } | VmReport::ExpiryDue | VmReport::Service(_) => {}

@@ -4,6 +4,7 @@
 export BLIXARD_STARTED=${BLIXARD_STARTED:-$EPOCHSECONDS}
 export BLIXARD_IMAGES=$TARGET/images
 export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
+export BLIXARD_BUILDER=$TARGET/builder.tar
 # As root every test can run, so a skip is a failure. An ordinary user sees the skips.
 if [ "$(id -u)" = 0 ]; then export BLIXARD_NO_SKIP=1; fi
 SIMULATOR=$TARGET/debug/examples/sim
@@ -63,6 +64,7 @@ make_tiny() { guest-image/make-tiny "$BLIXARD_IMAGES" "$TARGET/debug/blixard-gue
 
 make_fixtures() {
     tests/fixtures/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
+    tests/fixtures/make-builder "$BLIXARD_BUILDER"
     tests/fixtures/make-cloud-init "$TARGET"
     tests/fixtures/make-peer "$BLIXARD_IMAGES"
     tests/fixtures/make-python "$TARGET"

@@ -77,6 +77,8 @@ pub struct ClusterStatus {
     #[serde(skip_serializing_if = "is_default")]
     pub acme_budget: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
+    pub builder_image: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
     pub proxy: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub proxy_resolves: Option<String>,

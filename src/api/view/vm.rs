@@ -15,6 +15,9 @@ use std::net::IpAddr;
 #[non_exhaustive]
 pub struct Vm {
     // In alphabetical order, as are the structs inside: the file has sorted keys, and sorting them would be slow.
+    /// The directories of the guest at which it expects a share with `--keep`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub awaited_shares: Vec<String>,
     /// Why its last backup failed.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_error: Option<String>,

@@ -13,7 +13,7 @@ mod inventory;
 pub(crate) mod paths;
 mod screen_modes;
 #[cfg(target_os = "linux")]
-mod share;
+pub(crate) mod share;
 mod ssh;
 mod ssh_line;
 mod terminal;
@@ -84,15 +84,15 @@ fn code_of(error: &ClientError) -> Option<Code> {
 }
 
 /// An unbuffered output file. Writes run on another thread, so a slow reader does not delay signals.
-struct Sink(tokio::fs::File);
+pub(crate) struct Sink(tokio::fs::File);
 
 impl Sink {
-    fn new(stream: impl AsFd) -> Result<Sink, Failure> {
+    pub(crate) fn new(stream: impl AsFd) -> Result<Sink, Failure> {
         let descriptor = stream.as_fd().try_clone_to_owned().map_err(Failure::Output)?;
         Ok(Sink(std::fs::File::from(descriptor).into()))
     }
 
-    async fn copy_from(mut self, source: &SessionFile) -> Result<(), Failure> {
+    pub(crate) async fn copy_from(mut self, source: &SessionFile) -> Result<(), Failure> {
         loop {
             let data = source.read().await?;
             if data.is_empty() {
@@ -102,7 +102,7 @@ impl Sink {
         }
     }
 
-    async fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         let written = async {
             self.0.write_all(data).await?;
             self.0.flush().await

@@ -186,6 +186,7 @@ fn with_named_operand(kind: &Kind, verb: &str, words: &[String]) -> Vec<String> 
     let key = match (kind.directory.as_str(), verb) {
         ("vms", "attach" | "detach") => "volume=",
         ("vms", "insert") => "image=",
+        ("vms", "await-share" | "forget-share") => "path=",
         ("vms", "move") => "storage=",
         ("vms", "remove-nic" | "remove-snapshot" | "revert") => "name=",
         _ => return words.to_vec(),

@@ -5,6 +5,7 @@ use super::parse_duration;
 use super::wait::{self, Deadline};
 use crate::{image, local_files, userdata};
 use blixard_backup::operation::is_supported;
+use blixard_client::internal::line;
 use blixard_client::view::{self, VmState};
 use blixard_client::{Cluster, Vm};
 use blixard_command::env_file;
@@ -46,41 +47,66 @@ pub struct Launch {
     no_wait: bool,
 }
 
+impl Launch {
+    /// The VM of a command line with `-v ./DIR`, which keeps running to serve those directories.
+    pub(crate) fn with_directories(&self) -> Result<Option<NewVm>, Failure> {
+        if !self.words.has_directories() {
+            return Ok(None);
+        }
+        if self.no_wait || self.words.detach {
+            return Err(Failure::InvalidArguments(
+                "this command serves the directory of -v, so it must keep running; leave out -d and --no-wait, or \
+                 end the line with &",
+            ));
+        }
+        self.words.resolve().map(Some)
+    }
+}
+
 pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure> {
     let new = launch.words.resolve()?;
+    let vm = create_and_start(client, launch, &new).await?;
+    await_guest(client, launch, &new, &vm).await
+}
+
+pub(super) async fn create_and_start(client: &Cluster, launch: &Launch, new: &NewVm) -> Result<Vm, Failure> {
     if let Err(refusal) = name::check(&new.image) {
         return Err(Failure::Vm(format!("{}; {}", refusal.message, image::import_advice(client, &new.image).await)));
     }
-    let mut spec = spec_line(client, launch, &new).await?;
+    let mut spec = spec_line(client, launch, new).await?;
     let image: view::Image = client.view(&format!("images/{}", new.image)).await.unwrap_or_default();
     let is_iso = image.format.as_deref() == Some("iso");
     // Most installers use no serial console.
     if is_iso && new.values("display").is_empty() && is_supported(client).await.unwrap_or_default() {
         spec.insert_str(0, "display=vnc ");
     }
-    let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, &new, path)).transpose()?;
+    let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, new, path)).transpose()?;
     let id = match explained(client, write::create(client, "vms", &spec)).await {
-        Err(failure) if failure.is_refused_with(Code::NotFound) => return Err(add_remedy(client, &new, failure).await),
+        Err(failure) if failure.is_refused_with(Code::NotFound) => return Err(add_remedy(client, new, failure).await),
         created => created?,
     };
     let vm = client.vm(&id);
-    if let Err(failure) = start(client, &id, userdata.as_deref()).await {
+    if let Err(failure) = start(client, &id, new, userdata.as_deref()).await {
         return Err(roll_back(&vm, failure).await);
     }
     print(format!("{id}\n").as_bytes())?;
     warn_of_host(client, &vm).await;
-    note_small_disk(&image, &new);
-    if launch.no_wait {
-        return Ok(());
-    }
-    if is_iso {
+    note_small_disk(&image, new);
+    if is_iso && !launch.no_wait {
         print_error(format!(
             "note: waiting for a guest agent, which an installer lacks; see its screen with 'blixard console {} --vnc' \
              or in the dashboard; Ctrl-C leaves the VM running, and --no-wait skips this wait",
             new.name
         ));
     }
-    let status = wait::ready(client, &vm, Deadline::after(Some(launch.timeout))).await?;
+    Ok(vm)
+}
+
+pub(super) async fn await_guest(client: &Cluster, launch: &Launch, new: &NewVm, vm: &Vm) -> Result<(), Failure> {
+    if launch.no_wait {
+        return Ok(());
+    }
+    let status = wait::ready(client, vm, Deadline::after(Some(launch.timeout))).await?;
     let address = status.ip.filter(|_| io::stderr().is_terminal());
     if let Some(place) = status.url.or(address.map(|address| address.to_string())) {
         // The VM is ready whether or not this can be printed.
@@ -156,7 +182,11 @@ fn read_userdata(launch: &Launch, new: &NewVm, path: &Path) -> Result<String, Fa
     Ok(String::from_utf8_lossy(&blixard_userdata::verbatim(userdata.text.as_bytes())).into_owned())
 }
 
-async fn start(client: &Cluster, id: &str, userdata: Option<&str>) -> Result<(), Failure> {
+async fn start(client: &Cluster, id: &str, new: &NewVm, userdata: Option<&str>) -> Result<(), Failure> {
+    for directory in &new.directories {
+        let verb = line("await-share", &[format!("path={}", directory.path)]);
+        write::submit_to_vm(client, &client.vm(id), &verb).await?;
+    }
     if let Some(text) = userdata {
         client.write(&format!("vms/{id}/userdata"), text).await?;
     }

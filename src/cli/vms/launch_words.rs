@@ -5,6 +5,7 @@ use blixard_command::kind;
 use blixard_command::output::warn;
 use blixard_text::attrs::shown;
 use clap::Args;
+use std::path::PathBuf;
 
 const DOCKER: &str = "Flags as in Docker";
 
@@ -26,8 +27,8 @@ pub(super) struct LaunchWords {
     /// The same as publish=
     #[arg(short = 'p', value_name = "HOSTPORT:GUESTPORT", help_heading = DOCKER)]
     ports: Vec<String>,
-    /// The same as mount=; the volume must exist
-    #[arg(short = 'v', value_name = "VOLUME:/PATH[:ro]", help_heading = DOCKER)]
+    /// The same as mount=; the volume must exist. With ./DIR, share that directory of this machine until Ctrl-C
+    #[arg(short = 'v', value_name = "VOLUME|./DIR:/PATH[:ro]", help_heading = DOCKER)]
     mounts: Vec<String>,
     /// The same as user=
     #[arg(short = 'u', value_name = "USER[:GROUP]", help_heading = DOCKER)]
@@ -38,9 +39,9 @@ pub(super) struct LaunchWords {
     /// The same as memory=
     #[arg(short = 'm', value_name = "SIZE", help_heading = DOCKER)]
     memory: Option<String>,
-    /// Changes nothing: a VM always runs in the background
+    /// Changes nothing: without -v ./DIR, a VM always runs in the background
     #[arg(short = 'd', long = "detach", help_heading = DOCKER)]
-    _detach: bool,
+    pub(super) detach: bool,
     /// Incus needs it for a VM.
     #[arg(long = "vm", hide = true)]
     _is_vm: bool,
@@ -48,11 +49,21 @@ pub(super) struct LaunchWords {
 
 /// The VM that a command line describes.
 #[derive(Debug)]
-pub(super) struct NewVm {
+pub(crate) struct NewVm {
     pub(super) image: String,
     pub(super) name: String,
     /// The other attributes, not yet quoted.
     pub(super) attrs: Vec<String>,
+    pub(super) directories: Vec<SharedDirectory>,
+}
+
+/// `-v ./DIR:/PATH[:ro]`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SharedDirectory {
+    pub(super) dir: PathBuf,
+    /// In the guest.
+    pub(super) path: String,
+    pub(super) is_read_only: bool,
 }
 
 impl NewVm {
@@ -62,6 +73,12 @@ impl NewVm {
 }
 
 impl LaunchWords {
+    pub(super) fn has_directories(&self) -> bool {
+        let long_options =
+            self.image.iter().chain(&self.name).chain(&self.attrs).filter_map(|word| word.strip_prefix("volume="));
+        self.mounts.iter().map(String::as_str).chain(long_options).any(is_directory)
+    }
+
     pub(super) fn resolve(&self) -> Result<NewVm, Failure> {
         let mut words = Vec::from_iter(self.image.iter().chain(&self.name).chain(&self.attrs).cloned());
         let mut arguments = self.arguments.clone();
@@ -78,25 +95,32 @@ impl LaunchWords {
             )));
         }
         let mut attrs = Vec::new();
+        let mut mounts = Vec::new();
         for word in words {
-            attrs.push(match word.strip_prefix("volume=") {
+            match word.strip_prefix("volume=") {
                 // Docker's `--volume`. A name has no colon.
-                Some(mount) if mount.contains(':') => mount_attribute(mount)?,
-                _ => word,
-            });
+                Some(mount) if mount.contains(':') || is_directory(mount) => mounts.push(mount.to_owned()),
+                _ => attrs.push(word),
+            }
+        }
+        let mut directories = Vec::new();
+        for mount in mounts.iter().chain(&self.mounts) {
+            let mount = mount.strip_suffix(":rw").unwrap_or(mount);
+            if is_directory(mount) {
+                directories.push(shared_directory(mount)?);
+            } else {
+                attrs.push(format!("mount={mount}"));
+            }
         }
         attrs.extend(self.flag_attributes()?);
         attrs.extend(argument_attributes(arguments)?);
-        Ok(NewVm { image, name, attrs })
+        Ok(NewVm { image, name, attrs, directories })
     }
 
     fn flag_attributes(&self) -> Result<Vec<String>, Failure> {
         let mut attrs = Vec::from_iter(self.ports.iter().map(|port| format!("publish={port}")));
         for variable in &self.variables {
             attrs.push(env_attribute(variable)?);
-        }
-        for mount in &self.mounts {
-            attrs.push(mount_attribute(mount)?);
         }
         for (key, value) in [("user", &self.user), ("workdir", &self.workdir), ("memory", &self.memory)] {
             attrs.extend(value.iter().map(|value| format!("{key}={value}")));
@@ -148,14 +172,24 @@ fn env_attribute(variable: &str) -> Result<String, Failure> {
     }
 }
 
-fn mount_attribute(mount: &str) -> Result<String, Failure> {
-    if mount.starts_with(['/', '.', '~']) {
-        return Err(Failure::InvalidArguments(
-            "-v takes VOLUME:/PATH, of a volume from 'blixard volume create NAME size=1G'; --file FILE:/PATH gives a \
-             container a file of this machine, and 'blixard share' mounts a directory",
-        ));
+/// As in Docker, anything else is the name of a volume.
+fn is_directory(mount: &str) -> bool {
+    mount.starts_with(['/', '.', '~'])
+}
+
+fn shared_directory(mount: &str) -> Result<SharedDirectory, Failure> {
+    let invalid = |reason: &str| Err(Failure::Vm(format!("invalid -v {}: {reason}", shown(mount))));
+    let (dir, path, is_read_only) = match Vec::from_iter(mount.split(':'))[..] {
+        [dir, path] if path.starts_with('/') => (dir, path, false),
+        [dir, path, "ro"] if path.starts_with('/') => (dir, path, true),
+        [_] => return invalid("a volume needs a name; run 'blixard volume create NAME size=1G', and give NAME:/PATH"),
+        _ => return invalid("expected ./DIR:/PATH, or ./DIR:/PATH:ro"),
+    };
+    let dir = PathBuf::from(dir);
+    if dir.metadata().is_ok_and(|found| !found.is_dir()) {
+        return invalid("only a directory can be shared; --file FILE:/PATH gives a container a copy of a file");
     }
-    Ok(format!("mount={}", mount.strip_suffix(":rw").unwrap_or(mount)))
+    Ok(SharedDirectory { dir, path: path.to_owned(), is_read_only })
 }
 
 #[cfg(test)]
@@ -181,7 +215,10 @@ mod tests {
         assert_eq!(outcome("redis c -e A=1\nB=2"), "redis c: env=A:=1\nB=2");
         assert_eq!(outcome("redis c -e PATH"), format!("redis c: env=PATH={}", std::env::var("PATH").unwrap()));
         assert!(outcome("redis c -e NO_SUCH_VARIABLE").contains("it is not set here"));
-        assert!(outcome("redis c -v ./a:/a").contains("--file FILE:/PATH"));
+        assert_eq!(outcome("redis c -v .:/a --volume /tmp:/b:ro"), "redis c: ");
+        assert!(outcome("redis c -v /etc/passwd:/a").contains("--file FILE:/PATH"));
+        assert!(outcome("redis c -v /app/node_modules").contains("a volume needs a name"));
+        assert!(outcome("redis c -v .:a").contains("expected ./DIR:/PATH"));
     }
 
     #[test]

@@ -7,8 +7,10 @@ mod describe;
 mod fork;
 pub(super) mod group;
 mod keep;
-mod launch;
-mod launch_words;
+pub(super) mod launch;
+#[cfg(target_os = "linux")]
+pub(super) mod launch_shares;
+pub(super) mod launch_words;
 mod list;
 pub(super) mod logs;
 mod manage;
@@ -21,7 +23,7 @@ pub(super) mod temporary;
 pub(super) mod up;
 mod update;
 mod update_failure;
-mod wait;
+pub(super) mod wait;
 
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;

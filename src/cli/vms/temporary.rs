@@ -15,7 +15,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 const START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An image's own command, such as Python's prompt, would exit and stop the VM.
-const IDLE_COMMAND: &str = "cmd=exec /.blixard/sleep 2147483647";
+pub(crate) const IDLE_COMMAND: &str = "cmd=exec /.blixard/sleep 2147483647";
 
 pub(crate) enum Source<'a> {
     Image(&'a str),

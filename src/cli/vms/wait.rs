@@ -17,20 +17,22 @@ use tokio::time::{Instant, sleep, timeout};
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Most waits are shorter than this, and then cost no further request.
 const STALL_DELAY: Duration = Duration::from_secs(5);
+/// A `share --keep` that still runs has mounted its directory by then, even in an emulated guest on a busy host.
+const SHARE_DELAY: Duration = Duration::from_secs(20);
 
 /// The `--timeout` of a command, which all of its waits share.
 #[derive(Clone, Copy)]
-pub(super) struct Deadline(Option<Instant>);
+pub(crate) struct Deadline(Option<Instant>);
 
 impl Deadline {
     pub(super) const NEVER: Deadline = Deadline(None);
 
-    pub(super) fn after(limit: Option<Duration>) -> Deadline {
+    pub(crate) fn after(limit: Option<Duration>) -> Deadline {
         Deadline(limit.and_then(|limit| Instant::now().checked_add(limit)))
     }
 
     /// None if the time has run out.
-    pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run<T>(self, work: impl Future<Output = T>) -> Option<T> {
         let Some(end) = self.0 else { return Some(work.await) };
         timeout(end.saturating_duration_since(Instant::now()).max(TIMEOUT_MIN), work).await.ok()
     }
@@ -57,7 +59,7 @@ pub(super) async fn created(call: &mut Call) -> Result<String, Failure> {
 }
 
 /// Waits until the guest is ready. A guest whose cloud-init failed is a failure.
-pub(super) async fn ready(client: &Cluster, vm: &Vm, deadline: Deadline) -> Result<view::Vm, Failure> {
+pub(crate) async fn ready(client: &Cluster, vm: &Vm, deadline: Deadline) -> Result<view::Vm, Failure> {
     let status = conclude(client, vm, with_phase(vm, deadline.run(vm.ready())).await).await?;
     warn_of_cloud_init(&status);
     Ok(status)
@@ -76,7 +78,7 @@ pub(super) fn warn_of_pending_check(status: &view::Vm) {
 }
 
 /// Explains the failure of a wait for a state. None stands for a timeout.
-pub(super) async fn conclude<T>(client: &Cluster, vm: &Vm, outcome: Option<Result<T, Error>>) -> Result<T, Failure> {
+pub(crate) async fn conclude<T>(client: &Cluster, vm: &Vm, outcome: Option<Result<T, Error>>) -> Result<T, Failure> {
     let status = match outcome {
         None => return Err(Failure::Vm(format!("timed out: {}", explain(&vm.view().await?)))),
         Some(Err(Error::NotReady(status))) => *status,
@@ -138,6 +140,9 @@ fn explain_guest(status: &view::Vm) -> String {
     if has_booted && status.health.is_some() {
         return format!("its check has not passed yet; see 'blixard cat vms/{vm}/health'");
     }
+    if let Some(obstacle) = boot_obstacle(status) {
+        return one_line(obstacle).into_owned();
+    }
     match &status.service {
         Some(service) => format!("its service is {service}; see 'blixard logs {vm}'"),
         None => format!("cloud-init has not finished; {guest_log}"),
@@ -145,7 +150,7 @@ fn explain_guest(status: &view::Vm) -> String {
 }
 
 /// Shows on a terminal what the VM is doing during `work`, and warns if its boot cannot go on by itself.
-pub(super) async fn with_phase<T>(vm: &Vm, work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_phase<T>(vm: &Vm, work: impl Future<Output = T>) -> T {
     let mut shown: Option<(String, Spinner)> = None;
     let show = vm.until(|status| {
         let label = format!("{}: {}", status.label(), phase(status));
@@ -176,8 +181,8 @@ async fn warn_of_stalled_boot(vm: &Vm) -> Infallible {
     while let Ok(status) =
         vm.until(|status| boot_obstacle(status).is_some_and(|now| Some(now) != warned.as_ref())).await
     {
-        // A share returns by itself within moments.
-        sleep(STALL_DELAY).await;
+        let awaits_share = status.guest_ready && status.service == Some(ServiceState::Preparing);
+        sleep(if awaits_share { SHARE_DELAY } else { STALL_DELAY }).await;
         if vm.view().await.is_ok_and(|later| later.error == status.error) {
             warn(format!("VM {}: {}", status.label(), one_line(status.error.as_deref().unwrap_or_default())));
             warned = status.error;

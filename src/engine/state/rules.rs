@@ -35,7 +35,8 @@ pub const RULES_CALLS: u8 = 26;
 /// save before a host's shutdown, `undo-recovery`, services that wait for shares, unique UUIDs, and AMD's CPU features.
 pub const RULES_SWEEPS: u8 = 27;
 /// Accepted risks, exports of the cluster key, safety snapshots, changes of a hook's owner, failed writes of volumes,
-/// the processes that a job has lost, the safe keeping of a sweep's results, and rollbacks of a container's settings.
+/// the processes that a job has lost, the safe keeping of a sweep's results, rollbacks of a container's settings,
+/// awaited shares, and `builder-image=`.
 pub const RULES_RISKS: u8 = 28;
 
 /// The rules in force.

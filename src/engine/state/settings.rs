@@ -1,8 +1,8 @@
 //! Cluster settings. Every switch defaults to the behaviour of the first release, so an upgrade flips none.
 
 use super::archive::emit::switch_history;
-use super::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_SHARING, RULES_SWEEPS};
-use super::{EventKind, ObjectKind, Quota, Reply, State, Subject};
+use super::rules::{RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_RISKS, RULES_SHARING, RULES_SWEEPS};
+use super::{AccessTarget, EventKind, ObjectKind, Permission, Quota, Reply, State, Subject};
 use crate::ingress::ExternalAccount;
 use crate::network::ALLOW_RULES_MAX;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, Rules};
@@ -65,6 +65,9 @@ pub struct ClusterSettings {
     /// The contact of the cluster's ACME account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_email: Option<String>,
+    /// The container image of the VMs in which `image build` runs Buildah.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub builder_image: Option<String>,
 }
 
 impl ClusterSettings {
@@ -134,6 +137,8 @@ pub struct SettingsChanges {
     pub default_quota: Option<Quota>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_email: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub builder_image: Option<String>,
 }
 
 impl SettingsChanges {
@@ -149,6 +154,9 @@ impl SettingsChanges {
 
     /// The rules that these changes need.
     pub(super) fn since(&self) -> u8 {
+        if self.builder_image.is_some() {
+            return RULES_RISKS;
+        }
         if self.acme_email.is_some() {
             return RULES_SWEEPS;
         }
@@ -177,6 +185,19 @@ impl State {
     pub fn keeps_history(&self) -> bool {
         self.rules().has_archive() && self.settings.history_keep_ms() > 0
     }
+}
+
+/// A builder sees the sources and secrets of its user, so only admins may decide what it runs.
+fn check_builder_image(state: &State, name: &str) -> Result<(), Refusal> {
+    let invalid = |reason: &str| Err(Refusal::invalid(format!("invalid builder-image={name}: {reason}")));
+    let Some(image) = state.images.named(name).filter(|image| image.is_container()) else {
+        return invalid("there is no such container image; import it first");
+    };
+    let is_admin = |user: &str| state.may(user, AccessTarget::Cluster, Permission::Administer);
+    if image.import.as_ref().is_some_and(|import| !is_admin(&import.owner)) {
+        return invalid("its owner is no admin, and would see the sources of all builds; import it yourself");
+    }
+    Ok(())
 }
 
 pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -> Result<Reply, Refusal> {
@@ -211,6 +232,9 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
     if let Some(domain) = &changes.domain {
         crate::ingress::check_domain(tx.state, domain)?;
     }
+    if let Some(image) = changes.builder_image.as_deref().filter(|image| !image.is_empty()) {
+        check_builder_image(tx.state, image)?;
+    }
     // Even the same value repeats the failed orders at once.
     let repeats_orders = changes.acme.is_some() || changes.acme_eab.is_some() || changes.acme_email.is_some();
     if repeats_orders {
@@ -234,6 +258,7 @@ pub(super) fn set_settings(tx: &mut Transaction<'_>, changes: SettingsChanges) -
         proxy: changes.proxy.or(old.proxy).filter(|address| !address.is_empty()),
         proxy_resolves: changes.proxy_resolves.unwrap_or(old.proxy_resolves),
         no_proxy: changes.no_proxy.unwrap_or(old.no_proxy),
+        builder_image: changes.builder_image.or(old.builder_image).filter(|image| !image.is_empty()),
         ..old
     };
     if new == *tx.state.settings && !repeats_orders && !has_new_quota {

@@ -67,6 +67,7 @@ const VMS: &[Field] = &[
     field("update", "settings").form("yes|no").help("whether pending settings alone are a reason for the update"),
     field("update", "protected").form("yes|no").help("whether to update it even if it has protect=yes"),
     field("update", "snapshot").form("VM,...").help("the VMs of its after= that get a snapshot too"),
+    field("await-share forget-share", "path").form("/PATH").help("the share's directory in the guest").required(),
     field("delete", "force").form("yes|no").help("whether to stop it first"),
     field("fork", "snapshot").one_of("own-snapshots").help("a snapshot with memory").required(),
     field("delete", "volumes").form("yes|no").help("whether its attached volumes are deleted too"),

@@ -29,6 +29,8 @@ const OFFERS: &[(&str, &str, &[&str], &str)] = &[
     ("vms", "migrate", &["state=stopped,suspended,asleep", "!migration", "!disk-from"], ""),
     ("vms", "migrate-cancel", &["migration"], ""),
     ("vms", "migrate-cancel", &["disk-from"], ""),
+    ("vms", "await-share", &[EXISTS, "awaited-shares"], ""),
+    ("vms", "forget-share", &[EXISTS, "awaited-shares"], ""),
     ("vms", "blank-disk", &["disk-missing"], ""),
     ("vms", "undo-recovery", &["state=stopped,failed", "kept-volumes"], ""),
     ("vms", "move", &[EXISTS, "disk", "!migration", "!disk-from"], ""),

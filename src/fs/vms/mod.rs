@@ -540,6 +540,22 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::BlankDisk)),
     },
     Verb {
+        name: "await-share",
+        attributes: &["path", "version", "id"],
+        help: "a container's service starts only once a share is mounted at path=; 'blixard share --keep' sends this",
+        action: VerbAction::Command(|request, attributes| {
+            verb(request, attributes, VmVerb::AwaitShare { path: share_path(attributes)? })
+        }),
+    },
+    Verb {
+        name: "forget-share",
+        attributes: &["path", "version", "id"],
+        help: "let its services start without the share at path=, now or at its next boot",
+        action: VerbAction::Command(|request, attributes| {
+            verb(request, attributes, VmVerb::ForgetShare { path: share_path(attributes)? })
+        }),
+    },
+    Verb {
         name: "undo-recovery",
         attributes: &["kept", "version", "id"],
         help: "return a stopped VM to its kept disks, and keep those that it has now",
@@ -590,6 +606,11 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Command(|request, line| verb(request, line, VmVerb::Device(devices::insert(line)?))),
     },
 ];
+
+fn share_path(attributes: &Attributes<'_>) -> Result<String, Refusal> {
+    let path = attributes.parsed("path", blixard_engine_state::vm::shares::parse_mount_point)?;
+    path.ok_or_else(|| Refusal::invalid("invalid verb: give the share's directory in the guest, as in path=/app"))
+}
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VmVerb) -> Result<Command, Refusal> {
     Ok(Command::Vm { vm: VmId(request.object), verb, conditions: attributes.conditions()? })

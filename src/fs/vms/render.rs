@@ -102,6 +102,7 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("guest-addresses", word_list(&view.guest_addresses))
         .optional_line("service", view.service.as_ref())
         .optional_line("file-systems", word_list(&file_systems))
+        .optional_line("awaited-shares", blixard_text::comma_list::print_any(&view.awaited_shares))
         .optional_line("unmounted-data", blixard_text::comma_list::print_any(&view.unmounted_data))
         .optional_line("health", view.health.as_ref())
         .optional_line("health-action", health_action(vm))

@@ -9,7 +9,6 @@ use blixard_engine_state::vm::file_systems::FileSystem;
 use blixard_engine_state::vm::version;
 use blixard_engine_state::vm::{generation_id, kept_awake_by, next_start_with_secrets, service_state};
 use blixard_engine_state::{Guest, HealthCheck, NodeId, Snapshot, State, Subject, Vm, VmSpec, storage};
-use blixard_guest::service::FORGET_SHARE_ARGUMENT;
 use blixard_risks::{Object, warning_line};
 use blixard_text::time::rfc3339;
 use std::borrow::Cow;
@@ -37,10 +36,10 @@ fn awaited_share(vm: &Vm) -> Option<String> {
     let is_plain = path.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
     let operand = if is_plain { path } else { "DIRECTORY" };
     Some(format!(
-        "its service waits for 'blixard share --keep' to mount {} again; to start it without the share, run 'blixard \
-         exec -u root {} -- blixard-guest {FORGET_SHARE_ARGUMENT} {operand}'",
+        "its service waits for 'blixard share --keep' to mount {}; if that command no longer runs, start it again, or \
+         give the share up with 'blixard vm forget-share {} {operand}'",
         blixard_text::one_line(path),
-        vm.id
+        vm.label()
     ))
 }
 
@@ -67,6 +66,7 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         guest_addresses: vm.power.run.guest_addresses.to_vec(),
         container: vm.boot.is_container(),
         service: service_state(vm).map(Into::into),
+        awaited_shares: vm.shares.awaited.clone(),
         file_systems: vm.power.file_systems().iter().map(file_system).collect(),
         health: vm.health().map(keyword),
         cloud_init: vm.power.cloud_init_shown().map(|report| keyword(report.status)),

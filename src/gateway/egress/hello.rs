@@ -79,7 +79,9 @@ mod tests {
     use std::sync::LazyLock;
 
     static HELLO: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let config = ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        let builder = ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let config = builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
         let mut bytes = Vec::new();
         ClientConnection::new(config.into(), "a.example".try_into().unwrap()).unwrap().write_tls(&mut bytes).unwrap();
         bytes

@@ -157,6 +157,20 @@ impl Files {
         self.link.call(request)
     }
 
+    /// Changes attributes. After an outage, the new size and time must not be taken for another program's change.
+    pub(super) fn set(&self, id: FileId, size: Option<u64>, request: Request) -> Result<Reply, Errno> {
+        // Unconfirmed writes are recognised by the size and the data that they leave, which this would alter.
+        let has_unconfirmed_writes = !self.inode(id)?.unconfirmed.is_empty();
+        let mut inode = if has_unconfirmed_writes { self.written(id)? } else { self.inode(id)? };
+        inode.size_being_set = Some(size.unwrap_or(inode.attributes.size));
+        drop(inode);
+        let outcome = self.call_unless_reserved(request);
+        if let Ok(mut inode) = self.inode(id) {
+            inode.size_being_set = None;
+        }
+        outcome
+    }
+
     fn check_not_reserved(&self, request: &Request) -> Result<(), Errno> {
         let is_reserved = match request {
             Request::Rename { from, to, .. } => self.is_reserved(from) || self.is_reserved(to),

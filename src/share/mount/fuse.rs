@@ -99,13 +99,8 @@ impl Filesystem for Router {
             };
         }
         let set = share.files.target(id, handle.map(|handle| handle.0)).and_then(|target| {
-            share.files.call_unless_reserved(Request::Set {
-                target,
-                mode,
-                size,
-                accessed: new_time(accessed),
-                modified: new_time(modified),
-            })
+            let (accessed, modified) = (new_time(accessed), new_time(modified));
+            share.files.set(id, size, Request::Set { target, mode, size, accessed, modified })
         });
         if let Err(errno) = set {
             return reply.error(errno);

@@ -68,7 +68,7 @@ impl KeptPoints {
     }
 
     /// Like [`KeptPoints::add`], with the bare error.
-    pub(super) fn write(&self, point: &Path) -> io::Result<()> {
+    pub fn write(&self, point: &Path) -> io::Result<()> {
         let directory = self.directory.as_ref().map_err(io::Error::kind)?;
         let name = file_name(point);
         let uuid = own_uuid();

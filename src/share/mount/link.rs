@@ -145,8 +145,8 @@ impl Link {
         self.state.lock()
     }
 
-    /// Repeats the request after an outage. The server may have carried it out just before, and then refuses to
-    /// create a name again.
+    /// Repeats the request after an outage. The server may have carried it out just before, and remembers that of a
+    /// creation.
     pub(super) fn call(&self, request: Request) -> Result<Reply, Errno> {
         self.across_outages(|| self.call_once(&request))
     }

@@ -52,6 +52,7 @@ use link::{Link, Recipient};
 use local::LocalDirectory;
 pub use local::LocalFiles;
 use locks::Locks;
+pub use mount_point::has_share;
 use mount_point::{MountPoint, is_mounted};
 use move_guard::MoveGuard;
 use names::Names;

@@ -194,7 +194,7 @@ pub(super) fn share_at(path: &Path) -> Option<Mount> {
     topmost.filter(|mount| mount.fs_type == FS_TYPE)
 }
 
-fn has_share(path: &Path) -> bool {
+pub fn has_share(path: &Path) -> bool {
     share_at(path).is_some()
 }
 

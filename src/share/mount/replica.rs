@@ -42,6 +42,8 @@ pub(super) struct Inode {
     pub(super) last_write: u64,
     /// The writes that have no reply yet, if the share outlasts its connection. The buffers of the stream bound them.
     pub(super) unconfirmed: VecDeque<Request>,
+    /// The size that it has after the change of its attributes that is under way.
+    pub(super) size_being_set: Option<u64>,
     /// A write has failed for lack of a connection, so the server cannot know that the file is incomplete.
     pub(super) has_lost_write: bool,
     /// It has lost a write or an open, and the user has not heard of that yet.
@@ -406,6 +408,7 @@ impl Inode {
             needs_stat: false,
             last_write: 0,
             unconfirmed: VecDeque::new(),
+            size_being_set: None,
             has_lost_write: false,
             has_unreported_loss: false,
             replaced_another: None,

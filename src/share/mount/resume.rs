@@ -15,6 +15,7 @@ struct UsedFile {
     /// Empty if it had no name.
     path: PathBuf,
     size_and_time: (u64, Time),
+    size_being_set: Option<u64>,
     /// The user must hear of it, even if it is gone by now.
     has_unreported_loss: bool,
     unconfirmed: Vec<Request>,
@@ -27,9 +28,9 @@ pub(super) fn resume(files: &Files) -> Result<Vec<PathBuf>, Errno> {
     let mut used = forget_last_server(&mut files.link.state().replica);
     list_again(files)?;
     for file in &mut used {
-        let is_present = read_back(files, file)?;
+        let found = read_back(files, file)?;
         let now = files.inode(file.id).map(|inode| size_and_time(&inode));
-        let remaining = now.ok().and_then(|now| remaining_writes(file, now, &is_present));
+        let remaining = now.ok().and_then(|now| remaining_writes(file, now, &found));
         let is_changed_by_another = remaining.is_none();
         let is_complete = match remaining {
             Some(writes) => write_again(files, file.id, writes)?,
@@ -63,6 +64,7 @@ fn forget_last_server(replica: &mut Replica) -> Vec<UsedFile> {
                 id: inode.attributes.id,
                 path: PathBuf::new(),
                 size_and_time: size_and_time(inode),
+                size_being_set: inode.size_being_set,
                 has_unreported_loss: inode.has_unreported_loss,
                 unconfirmed: inode.unconfirmed.clone().into(),
                 opens,
@@ -127,36 +129,59 @@ fn forget_listing(replica: &mut Replica, dir: FileId) {
     }
 }
 
-/// For each unconfirmed write, whether the file has its data in its place.
-fn read_back(files: &Files, file: &UsedFile) -> Result<Vec<bool>, Errno> {
+/// For each unconfirmed write, the data that the file has in its place.
+fn read_back(files: &Files, file: &UsedFile) -> Result<Vec<Vec<u8>>, Errno> {
     let Ok(target) = files.target(file.id, None) else { return Ok(Vec::new()) };
     let mut reads = Vec::new();
-    let mut written = Vec::new();
-    for write in &file.unconfirmed {
-        let Request::Write { offset, data, .. } = write else { continue };
-        reads.push(Request::Read { target: target.clone(), offset: *offset, count: data.len() as u32 });
-        written.push(data);
+    for (offset, data) in file.unconfirmed.iter().filter_map(extent) {
+        reads.push(Request::Read { target: target.clone(), offset, count: data.len() as u32 });
     }
-    let found = files.link.call_all(&reads)?.into_iter().zip(written);
-    Ok(found.map(|(reply, written)| matches!(reply, Ok(Reply::Data(data)) if data == *written)).collect())
+    let mut found = Vec::new();
+    for reply in files.link.call_all(&reads)? {
+        found.push(if let Ok(Reply::Data(data)) = reply { data.into_vec() } else { Vec::new() });
+    }
+    Ok(found)
 }
 
-/// Those of a file's unconfirmed writes that may not have arrived. None if another program has changed the file, or
-/// this guest has returned to saved memory: a write at an old offset would destroy newer data.
-fn remaining_writes<'f>(file: &'f UsedFile, (size, time): (u64, Time), is_present: &[bool]) -> Option<&'f [Request]> {
+/// Those of a file's unconfirmed writes that have not arrived. None if another program has changed the file, or this
+/// guest has returned to saved memory: a write at an old offset would destroy newer data.
+fn remaining_writes<'f>(file: &'f UsedFile, (size, time): (u64, Time), found: &[Vec<u8>]) -> Option<&'f [Request]> {
     let (old_size, old_time) = file.size_and_time;
-    let mut has_overwritten = false;
-    for (index, (write, is_present)) in file.unconfirmed.iter().zip(is_present).enumerate() {
-        let (Request::Write { offset, data, appends, .. }, true) = (write, is_present) else { continue };
-        // The server writes in order, so the first write that ends here has given the file its size. That size can
-        // reach the guest before the reply, and only an append must not be repeated then.
-        if offset + data.len() as u64 == size && (size > old_size || *appends) {
-            return file.unconfirmed.get(index + 1..);
+    let writes = Vec::from_iter(file.unconfirmed.iter().filter_map(extent));
+    // The server writes in order, so the writes that have arrived are the first ones.
+    for count in (1..=writes.len()).rev() {
+        let arrived = writes.get(..count)?;
+        let ends = arrived.iter().map(|(offset, data)| offset + data.len() as u64);
+        if ends.fold(old_size, u64::max) == size && is_result_of(arrived, found) {
+            return file.unconfirmed.get(count..);
         }
-        has_overwritten |= !appends;
     }
-    let is_own_change = time == old_time || has_overwritten;
-    (size == old_size && is_own_change).then_some(&file.unconfirmed)
+    let is_untouched = size == old_size && time == old_time;
+    let has_own_attributes = file.size_being_set == Some(size);
+    (is_untouched || has_own_attributes).then_some(&file.unconfirmed)
+}
+
+/// True if the file has the data of each write, except where a later one of them has replaced it.
+fn is_result_of(writes: &[(u64, &[u8])], found: &[Vec<u8>]) -> bool {
+    for (index, &(offset, data)) in writes.iter().enumerate() {
+        let Some(found) = found.get(index).filter(|found| found.len() == data.len()) else { return false };
+        if found == data {
+            continue;
+        }
+        let later = writes.get(index + 1..).unwrap_or_default();
+        for (position, (written, present)) in (offset..).zip(data.iter().zip(found)) {
+            let covers = |&(start, data): &(u64, &[u8])| (start..start + data.len() as u64).contains(&position);
+            if written != present && !later.iter().any(covers) {
+                return false;
+            }
+        }
+    }
+    true
+}
+
+fn extent(request: &Request) -> Option<(u64, &[u8])> {
+    let Request::Write { offset, data, .. } = request else { return None };
+    Some((*offset, data))
 }
 
 /// False if one of them fails. Their own handles may have been closed since.
@@ -219,11 +244,13 @@ mod tests {
                 id: 2,
                 path: PathBuf::new(),
                 size_and_time: (10, time(0)),
+                size_being_set: None,
                 has_unreported_loss: false,
                 unconfirmed: [first, first + 2, first + 4].map(write).into(),
                 opens: Vec::new(),
             };
-            remaining_writes(&file, (size, time(seconds)), &[0, 1, 2].map(|index| index < found)).map(<[_]>::len)
+            let data = [0, 1, 2].map(|index| vec![u8::from(index >= found); 2]);
+            remaining_writes(&file, (size, time(seconds)), &data).map(<[_]>::len)
         };
         for appends in [false, true] {
             assert_eq!(remaining(appends, 10, 0, 10, 0), Some(3));
@@ -234,7 +261,14 @@ mod tests {
             }
             assert_eq!(remaining(appends, 10, 3, 100, 1), None, "it has grown since the guest's memory was saved");
         }
-        assert_eq!([remaining(false, 8, 1, 10, 0), remaining(true, 8, 1, 10, 0)], [Some(3), Some(2)]);
-        assert_eq!(remaining(false, 0, 1, 10, 1), Some(3), "the first has overwritten old data");
+        assert_eq!([remaining(false, 8, 1, 10, 0), remaining(true, 8, 1, 10, 0)], [Some(2), Some(2)]);
+        assert_eq!(remaining(false, 0, 1, 10, 1), Some(2), "the first has overwritten old data");
+    }
+
+    #[test]
+    fn only_a_later_write_may_have_replaced_the_data_of_an_earlier_one() {
+        let writes: [(u64, &[u8]); 2] = [(0, b"aa"), (1, b"bb")];
+        assert!(is_result_of(&writes, &[b"ab".into(), b"bb".into()]));
+        assert!(!is_result_of(&writes, &[b"Hb".into(), b"bb".into()]));
     }
 }

@@ -1,6 +1,7 @@
 //! The user's side of a share. One thread handles a request at a time, so a guest can queue nothing here.
 
 mod claim;
+mod creations;
 mod descriptor;
 mod failed_writes;
 mod feed;
@@ -23,6 +24,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::protocol::{self, DATA_BYTES_MAX, Message, MountSpec, Notice, Request, Target, hashed_id};
+pub use creations::CreationLog;
+use creations::Creations;
 pub use failed_writes::FailedWrite;
 use failed_writes::FailedWrites;
 use feed::Feed;
@@ -50,6 +53,7 @@ pub struct Options {
     pub locked_worktrees: Vec<PathBuf>,
     /// Replaces the default limit of inotify watches.
     pub watches_max: Option<usize>,
+    pub creations: CreationLog,
 }
 
 /// What the guest reports.
@@ -87,12 +91,15 @@ pub struct Server {
     scope: Scope,
     watches: Watches,
     mount: MountSpec,
+    creations: CreationLog,
 }
 
 impl Server {
     pub fn new(dir: &Path, options: Options) -> io::Result<Server> {
         let scope = Scope::new(dir, &options)?;
-        let mut server = Server { scope, watches: Watches::new(options.watches_max), mount: options.mount };
+        // Only a share with `--keep` repeats requests on another connection.
+        let creations = if options.mount.extras.is_kept { options.creations } else { CreationLog::default() };
+        let mut server = Server { scope, watches: Watches::new(options.watches_max), mount: options.mount, creations };
         let machine = hashed_id(std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()) as u32;
         server.mount.extras.origin = Some(format!("blixard@{machine:08x}:{}", server.directory()?.display()));
         server.mount.extras.knows_service_notice = true;
@@ -122,6 +129,7 @@ impl Server {
             input: BufReader::with_capacity(DATA_BYTES_MAX as usize, stream),
             locks: Locks::new(self.mount.is_read_only),
             git_locks: GitLocks::default(),
+            creations: self.creations.begin_connection(),
             failed_writes: FailedWrites::default(),
             control: Some(control),
             next_scan: Instant::now(),
@@ -147,6 +155,7 @@ struct Connection {
     input: BufReader<UnixStream>,
     locks: Locks,
     git_locks: GitLocks,
+    creations: Creations,
     failed_writes: FailedWrites,
     control: Option<PipeReader>,
     next_scan: Instant,
@@ -169,7 +178,7 @@ impl Connection {
             let outcome = if mount.is_read_only && requests::is_write(&request) {
                 Err(Errno::ROFS.into())
             } else {
-                let handle = |feed: &mut Feed| requests::handle(feed, &mut self.locks, &request);
+                let handle = |feed: &mut Feed| requests::handle(feed, &mut self.locks, &self.creations, &request);
                 self.failed_writes.guard(&mut self.feed, &request, handle)
             };
             if let Some(files) = self.failed_writes.take_change() {

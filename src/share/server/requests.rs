@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::{Errno, ReadWriteFlags};
 
+use super::creations::Creations;
 use super::descriptor::{path_of, reopen, with_owner_access};
 use super::feed::Feed;
 use super::locks::{Locks, OpenFile, set_flock};
@@ -47,7 +48,12 @@ pub(super) fn is_write(request: &Request) -> bool {
     }
 }
 
-pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> io::Result<Reply> {
+pub(super) fn handle(
+    feed: &mut Feed,
+    locks: &mut Locks,
+    creations: &Creations,
+    request: &Request,
+) -> io::Result<Reply> {
     match request {
         Request::Mounted(_) | Request::Notice(_) | Request::CaughtUp(_) => {}
         Request::List(target) => list(feed, target)?,
@@ -102,7 +108,7 @@ pub(super) fn handle(feed: &mut Feed, locks: &mut Locks, request: &Request) -> i
             rustix::fs::utimensat(CWD, path_of(&file), &times, AtFlags::empty())?;
             feed.report_file(&file, Cause::Guest)?;
         }
-        Request::Create(place, new) => create(feed, place, new)?,
+        Request::Create(place, new) => create(feed, creations, place, new)?,
         Request::Remove { place, is_directory } => remove(feed, place, *is_directory)?,
         Request::Rename { from, to, flags } => rename(feed, from, to, RenameFlags::from_bits_retain(*flags))?,
         Request::Space => return space(&feed.scope.find(&Target::Root)?),
@@ -239,13 +245,28 @@ fn timespec(time: NewTime) -> Timespec {
     }
 }
 
-fn create(feed: &mut Feed, place: &Place, new: &NewFile) -> io::Result<()> {
+fn create(feed: &mut Feed, creations: &Creations, place: &Place, new: &NewFile) -> io::Result<()> {
     let dir = feed.scope.parent(place)?.file;
-    let opened = with_owner_access(&[&dir], || add_entry(&feed.scope, &dir, &place.name, new))?;
+    let opened = match with_owner_access(&[&dir], || add_entry(&feed.scope, &dir, &place.name, new)) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            let found = feed.scope.step(&dir, &place.name).map_err(|_| Errno::EXIST)?;
+            if creations.earlier_at(place) != Some(feed.scope.attributes(&found)?.id) {
+                return Err(error);
+            }
+            // The guest repeats a request whose reply was lost with the last connection.
+            match new {
+                NewFile::Open { handle, .. } => Some((*handle, reopen(&found, true)?)),
+                _ => None,
+            }
+        }
+        added => added?,
+    };
     if let Some((handle, file)) = opened {
         feed.scope.hold(handle, file);
     }
     let file = feed.scope.step(&dir, &place.name)?;
+    let id = feed.scope.attributes(&file)?.id;
+    creations.record(place, id);
     if let NewFile::Open { mode, .. } | NewFile::Directory { mode } | NewFile::Node { mode } = new {
         // The guest has applied its own umask. Some file systems have no modes.
         let inherited = file.metadata()?.mode() & Mode::SGID.bits();
@@ -253,7 +274,7 @@ fn create(feed: &mut Feed, place: &Place, new: &NewFile) -> io::Result<()> {
     }
     feed.report([(place.clone(), Cause::Guest)])?;
     if let NewFile::Directory { .. } = new {
-        let _only_saves_a_round_trip = list(feed, &Target::Named(place.clone(), feed.scope.attributes(&file)?.id));
+        let _only_saves_a_round_trip = list(feed, &Target::Named(place.clone(), id));
     }
     Ok(())
 }

@@ -27,6 +27,8 @@ pub async fn act(client: &mut SimClient) {
         116..118 => send_for_snapshot(client, "clone snapshot").await,
         118..120 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
         120..121 => abandon_backup(client).await,
+        121..122 => send(client, "await-share path=/app", |_| true).await,
+        122..124 => send(client, "forget-share path=/app", |vm| !vm.shares.awaited.is_empty()).await,
         _ => {}
     }
 }

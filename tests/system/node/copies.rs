@@ -31,6 +31,8 @@ const STEPS: &[(&str, Outcome)] = &[
     ("migrate-cancel", Outcome::Done),
     ("move storage=local", Outcome::Done),
     ("blank-disk", Outcome::Refused),
+    ("await-share path=/app", Outcome::Done),
+    ("forget-share path=/app", Outcome::Done),
     ("undo-recovery", Outcome::Refused),
     ("update", Outcome::Done),
     ("update", Outcome::Done),

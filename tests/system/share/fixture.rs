@@ -1,5 +1,6 @@
 //! A server and a real mount in this process.
 
+use super::relay::Relay;
 use crate::support::wait::wait_for_some;
 use blixard::share::mount::{CommonFileSystem, LocalFiles, Share};
 use blixard::share::protocol::{Notice, Start};
@@ -13,7 +14,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 
 pub(super) const NOBODY: u32 = 65_534;
@@ -94,6 +95,8 @@ pub(super) struct Setup {
     is_common: bool,
     /// Each mount moves this thread into a new mount namespace, as for a command.
     pub(super) has_namespaces: bool,
+    /// The next mount's messages pass through it.
+    pub(super) relay: Mutex<Option<Arc<Relay>>>,
 }
 
 impl Setup {
@@ -104,7 +107,8 @@ impl Setup {
                 .unwrap(),
             dir,
         });
-        let setup = Setup { scratch, options: Options::default(), uid: 0, is_common: true, has_namespaces: false };
+        let (options, relay) = (Options::default(), Mutex::default());
+        let setup = Setup { scratch, options, uid: 0, is_common: true, has_namespaces: false, relay };
         fs::create_dir(setup.host()).unwrap();
         setup
     }
@@ -159,6 +163,10 @@ impl Setup {
         }
         let (report, events) = mpsc::channel();
         let (stream, control, server) = serve(&host, options, self.uid, move |event| drop(report.send(event)));
+        let stream = match self.relay.lock().unwrap().take() {
+            Some(relay) => relay.attach(stream),
+            None => stream,
+        };
         let end = || File::from(OwnedFd::from(stream.try_clone().unwrap()));
         let mut share = Share::new(Start::receive(&mut end()).unwrap(), end(), end()).unwrap();
         self.scratch.common.prepare(&share.start).unwrap();

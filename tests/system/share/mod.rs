@@ -1,5 +1,6 @@
 //! Both halves of a share on this host, without a guest.
 
+mod cuts;
 mod events;
 mod fixture;
 mod hostile;
@@ -8,6 +9,7 @@ mod lost;
 mod mount_points;
 mod mounted;
 mod overlaps;
+mod relay;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -5,7 +5,7 @@ $ image box; blixard launch box web memory=160M "cmd=$(echo $service | sed 's/ w
 $ blixard kill web >/dev/null; image newer; ctl web 'set image=newer'; blixard start web >/dev/null; loaded
 blixard: warning: web has no mount=, so the files that it...
 n=10
-$ forget='blixard-guest forget-share /site'; is_waiting() { grep "^error its service waits for .* $forget'" vms/web/status; }
+$ forget='blixard-guest forget-share /site'; is_waiting() { grep "^error its service waits for .* forget-share web /site'" vms/web/status; }
 
 # A reboot gives it no time to save, and it loads its file again.
 $ in_web "rm /dev/loaded; setsid sh -c 'sleep 1; reboot -f' >/dev/null 2>&1 &"; loaded

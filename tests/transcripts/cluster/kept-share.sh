@@ -19,7 +19,7 @@ $ lab start alpha; eventually is_waiting; in_web 'test ! -e /dev/loaded'; keep; 
 n=13
 
 # The client ends while the VM is off. The guest can give the share up, and then has its own directory.
-$ blixard stop web >/dev/null; eventually grep again $SCRATCH/share; kill $share; wait $share; grep -c -e "-- $forget'" $SCRATCH/share
+$ blixard stop web >/dev/null; eventually grep again $SCRATCH/share; kill $share; wait $share; grep -c "blixard vm forget-share web /site'" $SCRATCH/share
 1
 [exit 1 0]
 $ blixard start web >/dev/null; eventually is_waiting; in_web "$forget"; eventually in_web 'grep -x n= /dev/loaded'; in_web 'touch /site/own'

@@ -7,7 +7,8 @@ drained
 0
 $ launch pinned node=gamma disk=8M; blixard node drain gamma --wait
 failed
-blixard: ...see its status...
+blixard: stays vms/3: ...requires node=gamma...
+blixard: node gamma: it is not empty...
 [exit 1]
 $ blixard node undrain gamma; lab kill gamma; eventually has nodes/gamma state lost
 $ blixard list node-lost=yes | awk '{ print $1, $2, $3 }'; value . vms-node-lost; grep ^blixard_cluster_vms_on_lost metrics

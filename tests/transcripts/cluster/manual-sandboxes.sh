@@ -44,6 +44,5 @@ $ kill $(<$home/pid); follow vms/cpu.md#keep-a-services-files-in-a-share; eventu
 $ kill -KILL $(<$home/pid); blixard kill web >/dev/null; blixard start web >/dev/null
 $ eventually grep '^error its service waits' vms/web/status
 
-# The second line is for a guest with cloud-init.
-$ here='/exec deb/d' follow vms/cpu.md#stop-waiting-for-a-share; eventually has vms/web service running
+$ follow vms/cpu.md#stop-waiting-for-a-share; eventually has vms/web service running
 $ clean_up

@@ -2,7 +2,7 @@
 
 use blixard_command::failure::Failure;
 use blixard_share::protocol::MountSpec;
-use blixard_share::server::{Options, Pattern, PatternError, Server};
+use blixard_share::server::{CreationLog, Options, Pattern, PatternError, Server};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -38,9 +38,15 @@ pub(crate) struct Export {
     identities: BTreeSet<PathBuf>,
     /// The git directories of the worktrees whose files the guest cannot see.
     pub(super) locked_worktrees: Vec<PathBuf>,
+    #[serde(skip)]
+    creations: CreationLog,
 }
 
 impl ShareOptions {
+    pub(crate) fn new(read_only: bool, allow_home: bool) -> ShareOptions {
+        ShareOptions { read_only, hide: Vec::new(), local: Vec::new(), allow_home }
+    }
+
     /// The paths in the options start from `current`.
     pub(crate) fn export(
         &self,
@@ -65,7 +71,8 @@ impl ShareOptions {
             hidden.extend(patterns(text, dir, current).map_err(invalid)?);
         }
         let identities = identities.iter().flat_map(std::path::absolute).collect();
-        let export = Export { dir: dir.to_owned(), mount, hidden, identities, locked_worktrees: Vec::new() };
+        let (locked_worktrees, creations) = (Vec::new(), CreationLog::default());
+        let export = Export { dir: dir.to_owned(), mount, hidden, identities, locked_worktrees, creations };
         // A mistake should show before a VM is created for it.
         export.server()?;
         Ok(export)
@@ -110,6 +117,7 @@ impl Export {
             pinned,
             locked_worktrees: self.locked_worktrees.clone(),
             watches_max: None,
+            creations: self.creations.clone(),
         };
         let server = Server::new(&self.dir, options).map_err(|error| refusal(&self.dir, error))?;
         // A guest that has a share of a parent could have put a link there.

@@ -1,30 +1,33 @@
 //! `blixard share`, and the parts of `blixard cpu` that serve a directory.
 
-pub(super) mod export;
+pub(crate) mod export;
 pub(super) mod git;
 pub(crate) mod holder;
-pub(super) mod membership;
+pub(crate) mod membership;
 mod mount;
+pub(crate) mod public;
 mod remount;
 
 use super::catch_all_signals;
 use blixard_client::Cluster;
-use blixard_client::view::VmState;
+use blixard_client::internal::{Reading, line};
+use blixard_client::view::{self, ServiceState};
 use blixard_command::failure::Failure;
-use blixard_command::output::{print_ready, warn};
-use blixard_share::protocol::{MountSpec, Version};
+use blixard_command::older_nodes;
+use blixard_command::output::warn;
+use blixard_share::protocol::MountSpec;
 use blixard_text::Code;
 use blixard_util::host_shutdown::host_is_shutting_down;
 use clap::Args;
-use export::{Export, ShareOptions};
+use export::ShareOptions;
 use mount::Mount;
-use remount::{Cause, remount};
-use std::path::PathBuf;
+use public::PublicShare;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Any parent may be replaced along with the directory, so no single watch would report it.
-const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// An interrupted command must end even if the cluster has no quorum.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// systemd kills a process 90 seconds after it has sent SIGTERM.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(80);
 
@@ -35,7 +38,8 @@ pub struct Share {
     /// Where the guest mounts it
     #[arg(value_name = "VM:DIRECTORY", value_parser = parse_destination)]
     destination: (String, String),
-    /// The user of the guest to whom the files appear to belong; default: root
+    /// The user of the guest to whom the files appear to belong, or @service for that of a container's service;
+    /// default: root
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
     /// Mount it again after a lost connection, a restart, a migration, or when the directory is replaced
@@ -62,66 +66,74 @@ impl Share {
         connect: impl AsyncFn() -> Result<Cluster, Failure>,
     ) -> Result<(), Failure> {
         let (name, path) = &self.destination;
-        let dir = export::resolve(&self.dir)?;
         let mut spec =
             MountSpec { path: path.into(), user: self.user.clone().unwrap_or_default(), ..MountSpec::default() };
         spec.extras.is_kept = self.keep;
-        let mut export = self.options.export(&dir, &dir, spec, identities)?;
-        git::guard_against_deletions(&dir, std::slice::from_mut(&mut export))?;
-        // Its name may pass to another VM.
-        let view = client.vm(name).view().await?;
-        let vm = view.id.to_string();
-        // A guest that is shutting down for a restart would refuse the share.
-        let must_wait = self.keep && matches!(view.state, VmState::Starting | VmState::Stopping);
-        let first = if must_wait { None } else { Some(Mount::start(client, &vm, &export, None).await) };
-        let is_busy = |first: &Result<Mount, Failure>| first.as_ref().is_err_and(|why| why.is_refused_with(Code::Busy));
-        let mut _connection;
-        let mut mount = match first {
-            Some(started) if !(self.keep && is_busy(&started)) => started?,
-            _ => {
-                warn(format!("VM {name} is not ready; waiting for its guest"));
-                let mount;
-                (mount, _connection) = remount(&connect, &vm, &export, Version::Two, Cause::Guest).await?;
-                mount
-            }
-        };
+        let share = PublicShare::new(&self.dir, spec, &self.options, identities)?;
+        let vm = client.vm(name).view().await?;
         let mut signals = catch_all_signals()?;
-        loop {
-            mount.warnings().into_iter().for_each(warn);
-            print_ready(&format_args!("{name}:{path}"));
-            let replaced = self.until_replaced(&export, mount.inode);
-            let mut incomplete = mount.incomplete.clone();
-            let failure = tokio::select! {
-                () = signals.recv() => None,
-                failure = mount.failure() => Some(failure),
-                failure = replaced => Some(failure),
-                never = incomplete.warn_of_each() => match never {},
-            };
-            let Some(failure) = failure else {
-                let outcome = self.end(mount, is_local).await;
-                incomplete.take_new().into_iter().for_each(warn);
-                return outcome;
-            };
-            incomplete.take_new().into_iter().for_each(warn);
-            if !self.keep {
-                return Err(failure);
-            }
-            let version = mount.version;
-            let cause = if matches!(failure, Failure::GuestAccess(_)) { Cause::Guest } else { Cause::Connection };
-            drop(mount);
-            warn(format!("{failure}; mounting the directory again"));
-            (mount, _connection) = tokio::select! {
-                () = signals.recv() => return Err(self.not_unmounted(view.container)),
-                remounted = remount(&connect, &vm, &export, version, cause) => remounted?,
-            };
-            mount.assume_new_unless_resumed();
+        let is_recorded = self.keep && self.record(client, &vm).await?;
+        let forget = async || if is_recorded { self.forget(&vm, &connect).await } else { Ok(()) };
+        let first = tokio::select! {
+            () = signals.recv() => Err(Failure::Interrupted),
+            mounted = share.mount_first(client, &vm, &connect) => mounted,
+        };
+        let first = match first {
+            Ok(mounted) => mounted,
+            Err(failure) if !is_recorded => return Err(failure),
+            // Nothing waits for a share that a running service has never had.
+            Err(failure) if self.is_new_to_running_service(&vm) => return forget().await.and(Err(failure)),
+            // Without the record, the service would start with no files, and later save over the user's.
+            Err(failure) => return Err(self.still_awaited(&failure.to_string())),
+        };
+        let Some(mut mounted) = share.serve(first, &vm, &connect, signals.recv()).await? else {
+            return Err(self.still_awaited("the guest has not heard of the share's end"));
+        };
+        let outcome = if host_is_shutting_down().await {
+            self.end_at_shutdown(mounted.mount, is_local).await
+        } else {
+            mounted.mount.end().await.and(forget().await)
+        };
+        mounted.incomplete.take_new().into_iter().for_each(warn);
+        outcome
+    }
+
+    fn is_new_to_running_service(&self, vm: &view::Vm) -> bool {
+        let was_awaited = vm.awaited_shares.iter().any(|path| Path::new(path) == Path::new(&self.destination.1));
+        let has_started = vm.guest_ready && vm.service.as_ref().is_none_or(|service| *service == ServiceState::Running);
+        has_started && !was_awaited
+    }
+
+    /// Makes the VM's service wait for the share. False in an older cluster, where only the guest records a share.
+    async fn record(&self, client: &Cluster, vm: &view::Vm) -> Result<bool, Failure> {
+        if older_nodes::is_older(client).await {
+            return Ok(false);
+        }
+        let verb = line("await-share", &[format!("path={}", self.destination.1)]);
+        let Err(error) = client.vm(vm.id.to_string()).call_with(&verb, Reading::UntilCommit).await else {
+            return Ok(true);
+        };
+        if matches!(error.code(), Some(Code::Denied | Code::NotFound)) {
+            return Err(error.into());
+        }
+        // The share itself needs no quorum, and no newer rules.
+        warn(format!("the service waits for this share only after its first mount: {}", Failure::from(error)));
+        Ok(false)
+    }
+
+    async fn forget(&self, vm: &view::Vm, connect: impl AsyncFn() -> Result<Cluster, Failure>) -> Result<(), Failure> {
+        let verb = line("forget-share", &[format!("path={}", self.destination.1)]);
+        let send = async {
+            let vm = connect().await?.vm(vm.id.to_string());
+            vm.call_with(&verb, Reading::UntilCommit).await.map_err(Failure::from)
+        };
+        match timeout(FORGET_TIMEOUT, send).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(self.still_awaited("the cluster has not heard of the share's end")),
         }
     }
 
-    async fn end(&self, mut mount: Mount, is_local: bool) -> Result<(), Failure> {
-        if !host_is_shutting_down().await {
-            return mount.end().await;
-        }
+    async fn end_at_shutdown(&self, mut mount: Mount, is_local: bool) -> Result<(), Failure> {
         // This machine's node is stopping the guests, whose services still need their files.
         if is_local && timeout(SHUTDOWN_WAIT, mount.failure()).await.is_ok() {
             return Ok(());
@@ -134,25 +146,11 @@ impl Share {
         Ok(())
     }
 
-    fn not_unmounted(&self, is_container: bool) -> Failure {
+    fn still_awaited(&self, cause: &str) -> Failure {
         let (name, path) = &self.destination;
-        let agent = if is_container { "blixard-guest" } else { "/run/blixard-guest/blixard-guest" };
         Failure::GuestAccess(format!(
-            "the guest has not heard of the share's end, so {path} stays unusable, and services wait for it after a \
-             boot; to give it up, run 'blixard exec -u root {name} -- {agent} forget-share {path}'"
+            "{cause}; the services of {name} go on waiting for {path}; to give it up, run 'blixard vm forget-share \
+             {name} {path}'"
         ))
-    }
-
-    /// With `--keep`, resolves when another directory has the path, as after a clean build. Otherwise it only warns.
-    async fn until_replaced(&self, export: &Export, served: (u64, u64)) -> Failure {
-        while export.inode().unwrap_or(served) == served {
-            tokio::time::sleep(PATH_CHECK_INTERVAL).await;
-        }
-        let message = format!("{} has been replaced", self.dir.display());
-        if self.keep {
-            return Failure::GuestAccess(message);
-        }
-        warn(format!("{message}, and the guest still has the old directory; --keep would mount the new one"));
-        std::future::pending().await
     }
 }

@@ -6,7 +6,7 @@ use blixard_client::Cluster;
 use blixard_client::internal::Session;
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
-use blixard_share::protocol::{Notice, Version};
+use blixard_share::protocol::{Notice, SHUTTING_DOWN, Version};
 use blixard_share::server::{CatchUp, Event, FailedWrite, Neighbours};
 use blixard_text::Code;
 use blixard_util::task::{Task, TaskKind};
@@ -127,7 +127,12 @@ impl Mount {
         };
         match mount.wait_for(|event| matches!(event, Event::Mounted(_))).await? {
             Some(Event::Mounted(Err(reason))) => {
-                Err(Failure::GuestAccess(format!("the guest cannot mount the directory: {}", printable(&reason))))
+                let message = format!("the guest cannot mount the directory: {}", printable(&reason));
+                Err(if reason == SHUTTING_DOWN {
+                    Failure::GuestAccess(message)
+                } else {
+                    Failure::ShareRefused(message)
+                })
             }
             Some(_) => {
                 mount.notices = take_notices(&mut mount.later_notices);
@@ -216,7 +221,7 @@ async fn dial(
         dialled => return Ok((dialled?, Version::Two)),
     }
     if within.is_some() || export.mount.local.iter().any(|path| path.is_absolute()) {
-        return Err(Failure::GuestAccess(format!(
+        return Err(Failure::ShareRefused(format!(
             "the agent in VM {vm} is too old for a git directory or a --local outside the shared directory; restart \
              the VM on an upgraded node"
         )));

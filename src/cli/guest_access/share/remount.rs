@@ -23,7 +23,9 @@ const RESTART_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Why the guest lacks its share.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// It has ended the last one itself, as it does at a shutdown, or is not ready yet.
+    /// It has not had the share yet, so a refusal is the user's mistake.
+    NeverMounted,
+    /// It has ended the last one itself, as it does at a shutdown.
     Guest,
     /// The last one was cut off, so the guest needs another also while it stops.
     Connection,
@@ -50,6 +52,9 @@ pub(super) async fn remount(
             Err(failure) => failure,
         };
         if matches!(&failure, Failure::At { error, .. } if code_of(error) == Some(Code::Denied)) {
+            return Err(failure);
+        }
+        if cause == Cause::NeverMounted && matches!(failure, Failure::ShareRefused(_)) {
             return Err(failure);
         }
         let reason = failure.to_string();

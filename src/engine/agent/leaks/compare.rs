@@ -115,8 +115,9 @@ impl Expected {
             Owner::Vm(vm) => self.vms.get(&vm).cloned().unwrap_or_else(|| format!("vm {vm} is not on this node")),
             Owner::Attempt(job, attempt) => format!("attempt {attempt} of job {job} is not running on this node"),
             Owner::SetAside(vm, number) if self.vms_without_disk.contains(&vm) => format!(
-                "it was set aside, and may be the missing disk of vm {vm}; to take it back, run 'mv -T \
-                 vms/{vm}.removed-{number} vms/{vm}' in the data directory, and 'blixard start {vm}'"
+                "it was set aside, and may be the missing disk of vm {vm}, unless this host has come from another \
+                 cluster; to take it back, run 'mv -T vms/{vm}.removed-{number} vms/{vm}' in the data directory, and \
+                 'blixard start {vm}'"
             ),
             Owner::SetAside(vm, _) => {
                 format!("it was set aside from vm {vm}, and nothing in the state uses it; save what you need from it")

@@ -70,6 +70,8 @@ async fn full_queues_do_not_deadlock_the_core() {
     let network = RaftClientFactory {
         secret: Default::default(),
         snapshot_dir: machine.snapshot_dir.clone(),
+        rejoin_marker: machine.snapshot_dir.clone(),
+        acknowledgements: Arc::default(),
         transport: None,
         rpc_handler: RaftRpcHandler::default(),
     };

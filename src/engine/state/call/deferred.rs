@@ -125,6 +125,8 @@ pub(crate) fn line_up(tx: &mut Transaction<'_>, vm: &Vm, verb: &VmVerb) -> Resul
         VmVerb::Set { changes, .. } if changes.protect == Some(true) => {
             cancel(tx, vm, Deferred::is_deletion, "was protected first")?;
         }
+        // They do not depend on the order of other verbs.
+        VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => {}
         // It rescues a volume from a deletion.
         VmVerb::Device(DeviceVerb::Detach { .. }) if pending_deletion(tx.state, vm.id).is_some() => {}
         VmVerb::Start | VmVerb::Resume => check_no_deletion(tx.state, vm)?,

@@ -158,6 +158,8 @@ impl VmGoals<'_> {
             | VmVerb::Userdata { .. }
             | VmVerb::PlaceDisk
             | VmVerb::MigrateCancel
+            | VmVerb::AwaitShare { .. }
+            | VmVerb::ForgetShare { .. }
             | VmVerb::BlankDisk => {}
         }
     }

@@ -113,6 +113,7 @@ impl fmt::Display for Command {
                 unquoted_attr(f, "proxy", changes.proxy.as_deref().map(quote))?;
                 unquoted_attr(f, "proxy-resolves", changes.proxy_resolves.map(yes_no::print))?;
                 unquoted_attr(f, "no-proxy", changes.no_proxy.as_deref().map(comma_list::print))?;
+                unquoted_attr(f, "builder-image", changes.builder_image.as_deref())?;
                 unquoted_attr(f, "default-quota", changes.default_quota.as_ref())?;
                 unquoted_attr(f, "resident-jobs", changes.resident_jobs)
             }
@@ -275,6 +276,8 @@ impl fmt::Display for VmVerb {
                 quoted_attr(f, "snapshot", blixard_text::comma_list::print_any(&options.snapshots_of).as_deref())
             }
             VmVerb::Rollback => f.write_str("rollback"),
+            VmVerb::AwaitShare { path } => write!(f, "await-share path={}", quote(path)),
+            VmVerb::ForgetShare { path } => write!(f, "forget-share path={}", quote(path)),
             VmVerb::UndoRecovery { kept } => {
                 f.write_str("undo-recovery")?;
                 quoted_attr(f, "kept", kept.as_deref())
@@ -403,6 +406,7 @@ impl fmt::Display for VmReport {
             VmReport::Service(ServiceStatus::AwaitingShare(path)) => write!(f, "service waiting share={}", quote(path)),
             VmReport::Service(ServiceStatus::Running { .. }) => f.write_str("service running"),
             VmReport::Service(ServiceStatus::Failed(reason)) => write!(f, "service failed why={}", quote(reason)),
+            VmReport::ShareForgotten { path, .. } => write!(f, "share-forgotten path={}", quote(path)),
             VmReport::ExpiryDue => f.write_str("expiry-due"),
             VmReport::Idle => f.write_str("idle"),
             // The use may name the guest's peers, which are private.

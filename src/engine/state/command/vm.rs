@@ -139,6 +139,14 @@ pub enum VmVerb {
     },
     /// Saves the state of a container's VM, and returns it to the version before its last update, with that data.
     Rollback,
+    /// From its next boot on, a container's entry point waits for a share at this path of the guest.
+    AwaitShare {
+        path: String,
+    },
+    /// Ends that wait, now or at the next boot.
+    ForgetShare {
+        path: String,
+    },
 }
 
 /// The attributes of `update` that older rules lack.
@@ -161,6 +169,7 @@ impl VmVerb {
                 Permission::Use
             }
             VmVerb::Suspend | VmVerb::SnapshotMemory { .. } | VmVerb::ShutDown { .. } => Permission::Use,
+            VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => Permission::Use,
             _ => Permission::Control,
         }
     }
@@ -179,6 +188,7 @@ impl VmVerb {
             VmVerb::Rollback | VmVerb::Snapshot { origin: SnapshotOrigin::Revert | SnapshotOrigin::Rollback, .. } => {
                 RULES_RISKS
             }
+            VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => RULES_RISKS,
             VmVerb::UndoRecovery { .. } => RULES_SWEEPS,
             VmVerb::DeleteWithVolumes => RULES_VOLUME_LIFECYCLE,
             VmVerb::ShutDown { .. } | VmVerb::ForceDelete { .. } | VmVerb::Revert { with_image: true, .. } => {
@@ -326,6 +336,8 @@ pub enum VmReport {
     UnmountedData(Vec<String>),
     /// A check has failed while the VM's health is still unknown, as during `check-grace=`.
     EarlyCheckFailure { reason: String },
+    /// The guest no longer waits for this share: at the node's request, or `by_itself` after a command in the guest.
+    ShareForgotten { path: String, by_itself: bool },
 }
 
 impl VmReport {
@@ -355,6 +367,7 @@ impl VmReport {
             | VmReport::GrowFailed { .. }
             | VmReport::StorageMove { report: crate::MoveReport::Paused(_), .. } => RULES_CALLS,
             VmReport::UnmountedData(_) | VmReport::EarlyCheckFailure { .. } => RULES_RISKS,
+            VmReport::ShareForgotten { .. } => RULES_RISKS,
             VmReport::Service(crate::vm::ServiceStatus::AwaitingShare(_)) => RULES_SWEEPS,
             VmReport::Service(_) | VmReport::Idle | VmReport::Wake => RULES_VOLUME_LIFECYCLE,
             VmReport::DiskJob { outcome: DiskJobOutcome::Saved { memory: Ok(file), .. }, .. }

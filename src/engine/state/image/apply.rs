@@ -87,6 +87,10 @@ pub(crate) fn import_image(
             "url= and mirror= (upload the file instead)",
         )?;
     }
+    if tx.state.settings().builder_image.as_deref() == Some(request.updates.as_deref().unwrap_or(image_name)) {
+        // Otherwise any user could take the name after a deletion, and see the sources of all builds.
+        tx.check_permission(AccessTarget::Cluster, Permission::Administer, "the image of builder-image=")?;
+    }
     name::check(image_name)?;
     request.check()?;
     let updated = update::target(tx, image_name, request)?;

@@ -2,7 +2,7 @@
 
 use super::change::{change_address, check_quota, set_vm};
 use super::node_failure::is_disk_unused;
-use super::{FAILURES_MAX, VmTransition, delete, device, previous_image, saved_container, sleep};
+use super::{FAILURES_MAX, VmTransition, delete, device, previous_image, saved_container, shares, sleep};
 use crate::backup::apply::request_final_save;
 use crate::call::deferred::{defer, line_up};
 use crate::operation::apply::make_irreversible;
@@ -98,6 +98,8 @@ fn apply_verb(tx: &mut Transaction<'_>, vm: &mut VmDraft, verb: &VmVerb) -> Resu
             update::verb::begin(tx, vm, image.as_deref(), *rollback, options)
         }
         VmVerb::Rollback => update::verb::begin_rollback(tx, vm),
+        VmVerb::AwaitShare { path } => shares::await_share(vm, path),
+        VmVerb::ForgetShare { path } => shares::forget_share(vm, path),
         VmVerb::BlankDisk => blank_disk(tx, vm),
         VmVerb::UndoRecovery { kept } => undo::begin(tx, vm, kept.as_deref()),
         VmVerb::Snapshot { name, origin } => snapshot::take(tx, vm, name.as_deref(), *origin),
@@ -221,6 +223,7 @@ fn apply_report(tx: &mut Transaction<'_>, vm: &mut VmDraft, report: &VmReport) -
         }
         VmReport::KeptAwake { by } => sleep::record_use(vm, by),
         VmReport::UnmountedData(dirs) => vm.unmounted_data_reported(dirs),
+        VmReport::ShareForgotten { path, by_itself } => shares::guest_has_forgotten(vm, path, *by_itself),
         VmReport::Idle => sleep::fall_asleep(tx, vm),
         VmReport::HostdevProblems(problems) => vm.hostdev_problems_reported(problems),
         VmReport::Hardware(hardware) => {

@@ -61,6 +61,7 @@ mod restore;
 mod run;
 pub(crate) mod saved_container;
 pub(super) mod service;
+pub mod shares;
 pub(super) mod sleep;
 pub mod spec;
 pub mod ssh_keys;
@@ -171,6 +172,7 @@ pub struct Vm {
     pub devices: VmDevices,
     pub operations: VmOperations,
     pub recovery: RecoveryState,
+    pub shares: shares::Shares,
 
     /// Incremented by every change; `version=` is compared with it.
     pub version: u64,
@@ -206,6 +208,7 @@ impl Vm {
             devices: VmDevices::default(),
             operations: VmOperations::default(),
             recovery: RecoveryState::default(),
+            shares: shares::Shares::default(),
             version: 0,
             created: now,
             changed: now,

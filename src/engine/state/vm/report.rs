@@ -136,6 +136,7 @@ impl VmDraft {
                 | VmReport::Idle
                 | VmReport::KeptAwake { .. }
                 | VmReport::UnmountedData(_)
+                | VmReport::ShareForgotten { .. }
                 | VmReport::HostdevProblems(_)
                 | VmReport::Wake
                 | VmReport::GrowFailed { .. }

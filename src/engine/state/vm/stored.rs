@@ -177,6 +177,8 @@ pub(crate) struct StoredVm {
     former_name: Option<Arc<str>>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     predecessor: Option<Arc<crate::recovery::Predecessor>>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    shares: crate::vm::shares::Shares,
 }
 
 impl StoredVm {
@@ -210,6 +212,7 @@ impl From<StoredVm> for Vm {
             id: stored.id,
             name: stored.name,
             former_name: stored.former_name,
+            shares: stored.shares,
             spec: stored.spec,
             owner: stored.owner,
             version: stored.version,
@@ -309,6 +312,7 @@ impl From<Vm> for StoredVm {
             id: vm.id,
             name: vm.name,
             former_name: vm.former_name,
+            shares: vm.shares,
             spec: vm.spec,
             started_spec: vm.power.run.started_spec,
             owner: vm.owner,

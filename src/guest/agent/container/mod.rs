@@ -54,7 +54,7 @@ pub(super) fn image() -> Option<&'static ContainerConfig> {
 }
 
 /// Like [`image`], with the settings of the VM.
-pub(super) fn config() -> Option<ContainerConfig> {
+pub(crate) fn config() -> Option<ContainerConfig> {
     let image = image()?.clone();
     let settings = Settings::decode(&fs::read_to_string(SETTINGS_FILE).unwrap_or_default())?;
     Some(image.overridden(settings.overrides))

@@ -63,7 +63,7 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     let has_command = !config.argv(&[]).is_empty();
     if has_command && settings.awaits_shares {
         tokio::select! {
-            returned = await_shares(reporter) => returned?,
+            returned = await_shares(&settings.awaited_shares, reporter) => returned?,
             _ = stop.recv() => return Ok(()),
         }
     }
@@ -100,12 +100,27 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     outcome
 }
 
-async fn await_shares(reporter: &mut Reporter) -> io::Result<()> {
+/// `announced` are the host's records, which add to those of the guest.
+async fn await_shares(announced: &[String], reporter: &mut Reporter) -> io::Result<()> {
+    let mut expected = Vec::new();
+    for path in announced {
+        expected.push((kept_shares::expect(path.as_ref())?, path));
+    }
     while let Some(point) = kept_shares::missing().pop() {
+        // `forget-share` needs the host's spelling, which may have symbolic links.
+        let path = match expected.iter().find(|(known, _)| *known == point) {
+            Some((_, path)) => (*path).clone(),
+            None => point.display().to_string(),
+        };
         tokio::select! {
             biased;
-            never = reporter.announce(Message::AwaitingShare(point.display().to_string())) => match never {},
+            never = reporter.announce(Message::AwaitingShare(path)) => match never {},
             returned = kept_shares::wait_for(&point) => returned?,
+        }
+    }
+    for (point, path) in expected {
+        if !kept_shares::is_recorded(&point) {
+            reporter.host.take_if(|host| host.send(&Message::ShareGivenUp(path.clone())).is_err());
         }
     }
     Ok(())

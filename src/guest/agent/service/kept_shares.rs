@@ -3,7 +3,8 @@
 
 use crate::container::watch::DirectoryEvents;
 use crate::container::{self, CHANGES_DIR};
-use blixard_share::mount::{KeptPoints, file_name};
+use blixard_share::mount::{KeptPoints, file_name, has_share};
+use blixard_share::protocol::SHUTTING_DOWN;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -49,9 +50,39 @@ pub(crate) fn missing() -> Vec<PathBuf> {
     if !records.exists() {
         return Vec::new();
     }
-    let mut points = KeptPoints::open(records).awaited();
-    points.retain(|point| !marker(point).exists());
-    points
+    let awaited = KeptPoints::open(records).awaited();
+    let mut missing = Vec::new();
+    for point in &awaited {
+        // The mount of an outer share removes those inside it, a moment before their markers go.
+        let is_nested = awaited.iter().any(|outer| outer != point && point.starts_with(outer));
+        if !marker(point).exists() || is_nested && !has_share(point) {
+            missing.push(point.clone());
+        }
+    }
+    missing
+}
+
+/// Records a share that the host announces, and returns its mount point.
+pub(crate) fn expect(path: &Path) -> io::Result<PathBuf> {
+    let point = resolve(path);
+    match KeptPoints::open(records()).write(&point) {
+        Ok(()) => Ok(point),
+        Err(error) => Err(io::Error::other(format!("cannot record the share at {}: {error}", path.display()))),
+    }
+}
+
+/// The path without symbolic links, as its mount will have it. Its last directories need not exist yet.
+fn resolve(path: &Path) -> PathBuf {
+    for existing in path.ancestors() {
+        if let (Ok(real), Ok(rest)) = (existing.canonicalize(), path.strip_prefix(existing)) {
+            return real.join(rest).components().collect();
+        }
+    }
+    path.to_owned()
+}
+
+pub(crate) fn is_recorded(point: &Path) -> bool {
+    KeptPoints::open(records()).awaited().iter().any(|recorded| recorded == point)
 }
 
 pub(crate) async fn wait_for(point: &Path) -> io::Result<()> {
@@ -73,7 +104,7 @@ pub(crate) fn record_shutdown() -> io::Result<()> {
 pub(super) fn check_may_mount(point: &Path) -> io::Result<()> {
     let is_awaited = || point.canonicalize().is_ok_and(|point| missing().contains(&point));
     if Path::new(DIRECTORY).join(SHUTDOWN_FILE).exists() && !is_awaited() {
-        return Err(io::Error::other("it is shutting down"));
+        return Err(io::Error::other(SHUTTING_DOWN));
     }
     Ok(())
 }
@@ -93,7 +124,7 @@ pub(super) fn forget(point: &Path) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(io::Error::other("only root can give up a share; use 'blixard exec -u root'\n"));
     }
-    let point = point.canonicalize().unwrap_or_else(|_| point.components().collect());
+    let point = resolve(point);
     if marker(&point).exists() {
         return Err(io::Error::other("that share is mounted; interrupt its 'blixard share' to end it\n"));
     }

@@ -3,7 +3,8 @@
 use super::kept_shares::{self, MountedMarker};
 use super::{leftovers, systemd_order};
 use crate::account::Account;
-use crate::fuse_driver;
+use crate::{container, fuse_driver};
+use blixard_guest::service::SERVICE_USER;
 use blixard_share::mount::{CommonFileSystem, LocalFiles, Share};
 use blixard_share::protocol::Notice;
 use nix::sys::signal::{SigSet, Signal};
@@ -56,7 +57,10 @@ fn mount(
     prepare: impl FnOnce(&Share, &File) -> io::Result<()>,
 ) -> io::Result<()> {
     let spec = &share.start.spec;
-    let owner = Account::of(&spec.user)?;
+    let owner = match spec.user.as_str() {
+        SERVICE_USER => Account::of(&container::config().unwrap_or_default().user)?,
+        user => Account::of(user)?,
+    };
     kept_shares::check_may_mount(spec.path.as_ref())?;
     fuse_driver::load()?;
     prepare(share, &proc)?;

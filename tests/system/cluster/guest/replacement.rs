@@ -34,7 +34,7 @@ fn the_last_voter_goes_on_with_its_guest_and_users_and_two_new_hosts_join() {
     alpha.blixard(&["launch", "tiny", "web", "memory=128M", "node=alpha"]);
     let qemu = guests(&alpha);
     let force = ["cluster", "force-quorum", "--yes"];
-    assert_says(&alpha, &force, "in use");
+    assert_says(&alpha, &force, "is using it");
     alpha.stop();
     assert_says(&alpha, &force, "reaches a majority of the voters (itself, beta, gamma)");
     alpha.start(&[]);

@@ -193,6 +193,16 @@ fn a_containers_service_keeps_its_state_in_a_share() {
 }
 
 #[test]
+fn a_share_that_waits_is_mounted_before_the_first_start() {
+    run(with_systemctl, 1, "kept-first clean-up");
+}
+
+#[test]
+fn a_dockerfile_is_built_launched_with_a_directory_and_updated() {
+    run(with_outside, 1, "build");
+}
+
+#[test]
 fn a_service_saves_at_a_restart_through_another_node() {
     run(local, 2, "kept-elsewhere clean-up");
 }
@@ -605,6 +615,20 @@ mod soak {
         #[test]
         fn sqlite_keeps_its_rows_while_shares_end() {
             run(local, 2, "cpu-sqlite");
+        }
+    }
+
+    mod builds {
+        use super::*;
+
+        #[test]
+        fn builds_fail_overlap_and_fill_their_cache() {
+            run(with_outside, 1, "build build-cases");
+        }
+
+        #[test]
+        fn ten_dockerfiles_give_the_same_files_as_outside_a_vm() {
+            run(with_outside, 1, "build-dockerfiles");
         }
     }
 

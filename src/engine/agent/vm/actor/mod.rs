@@ -20,6 +20,7 @@ mod owned;
 mod power;
 mod report;
 mod service;
+mod shares;
 mod write_fault;
 
 use super::decide::{Observed, ObservedVm, TapState, VmStep, decide};
@@ -214,6 +215,7 @@ impl VmActor {
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken, work: impl Future<Output = ()>) -> Result<(), String> {
         self.follow_cloud_init(vm);
         self.follow_service(vm);
+        self.forget_ended_shares(vm);
         let now = Instant::now();
         let retry = vm.power.retries.due_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
             // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.

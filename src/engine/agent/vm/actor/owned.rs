@@ -1,6 +1,7 @@
 //! The state that an actor keeps about the VM process that it owns.
 
 use super::or_pending;
+use super::shares::ShareRemoval;
 use crate::vm::decide::{LiveProcess, StopPhase, TapState, grace_ms};
 use crate::vm::resume::SharedTemplate;
 use blixard_engine_hypervisor::{Instance, LaunchSpec, VcpuState, VmExit};
@@ -38,6 +39,7 @@ pub(super) struct OwnedVm {
     pub(super) follower: Option<Arc<LinkedTask>>,
     /// The round of `set ssh-key=` that this task applies afterwards; 0 for none.
     pub(super) ssh_key_round: u32,
+    pub(super) share_removal: Option<Box<ShareRemoval>>,
     /// It is known to have all its plugged devices and their limits.
     pub(super) has_devices: bool,
     /// No device is changed before this time, because an attempt has failed.
@@ -75,6 +77,7 @@ impl OwnedVm {
             tap: TapState::Intact,
             follower: None,
             ssh_key_round: 0,
+            share_removal: None,
             has_devices: false,
             device_retry: None,
             awaits_image: false,
@@ -117,12 +120,15 @@ impl OwnedVm {
     /// then fails too, and its next run adopts the VM with new tasks.
     pub(super) fn reset_or_failure(&self) -> BoxFuture<'static, Result<u32, String>> {
         let (instance, seen, follower) = (self.instance.clone(), self.resets, self.follower.clone());
+        let remover = self.share_removal.as_ref().map(|removal| removal.task.clone());
         Box::pin(async move {
             let following = follower.as_ref().map(|task| task.failed());
+            let removing = remover.as_ref().map(|task| task.failed());
             tokio::select! {
                 biased;
                 failure = instance.failed() => Err(failure),
                 failure = or_pending(following) => Err(failure),
+                failure = or_pending(removing) => Err(failure),
                 resets = instance.guest_reset(seen) => Ok(resets),
             }
         })

@@ -142,6 +142,12 @@ impl ServiceFollower {
                 self.report(ServiceStatus::AwaitingShare(path.into())).await;
                 Ok(())
             }
+            Message::ShareGivenUp(path) => {
+                if vm.shares.awaited.contains(&path) {
+                    self.submit(VmReport::ShareForgotten { path, by_itself: true }).await;
+                }
+                Ok(())
+            }
             Message::Running(service) => {
                 self.report_running(&vm, service).await;
                 Ok(())
@@ -229,5 +235,6 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         // Under older rules, the VM could move to a node that does not read it.
         is_output_read: state.rules().reads_service_output(),
         awaits_shares: state.rules().awaits_kept_shares(),
+        awaited_shares: vm.shares.awaited.clone(),
     }
 }

@@ -224,6 +224,8 @@ pub(crate) fn make_way(tx: &mut Transaction<'_>, vm: &Vm, verb: &VmVerb) -> Resu
             Ok(())
         }
         VmVerb::Start | VmVerb::Resume if vm.power.actual == ActualState::Running => Ok(()),
+        // The new version may be waiting for the share.
+        VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => Ok(()),
         // Their handlers refuse another image.
         VmVerb::Set { .. } | VmVerb::Update { .. } | VmVerb::Rollback => Ok(()),
         _ => vm.check_not_in(OperationKind::Update),

@@ -113,6 +113,9 @@ pub const STEPS: &[Step] = &[
         vm.devices.has_volume && !vm.is_volume_in_snapshot() && vm.power != Power::Suspended
     })
     .when(|vm| vm.devices.has_volume && !vm.is_volume_in_snapshot()),
+    // One write, because a container that awaits a share would never become ready.
+    step("vms await-share", "printf '%s-share path=/app\\n' await forget | blixard write vms/g/ctl", |_| true),
+    step("vms forget-share", "blixard vm forget-share g /app", |_| true),
     step("vms blank-disk", "blixard write vms/g/ctl blank-disk", |_| false),
     step("vms attach", "blixard vm attach g volume=$volume serial=data", |vm| {
         vm.change_devices(Devices { has_volume: true, ..vm.devices })
