@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+const ADVICE: &str = "move it away, or choose another target";
+
 /// Replaces files and merges directories. Nothing moves if a file would replace a directory, or the reverse.
 pub fn merge(new: &Path, old: &Path, attributes: Attributes) -> io::Result<()> {
     check(new, old)?;
@@ -17,8 +19,8 @@ fn check(new: &Path, old: &Path) -> io::Result<()> {
     let Ok(existing) = fs::symlink_metadata(old) else { return Ok(()) };
     match (staged.is_dir(), existing.is_dir()) {
         (true, true) => {}
-        (true, false) => return Err(io::Error::other(format!("{old:?} is not a directory"))),
-        (false, true) => return Err(io::Error::other(format!("{old:?} is a directory"))),
+        (true, false) => return Err(io::Error::other(format!("{old:?} is not a directory; {ADVICE}"))),
+        (false, true) => return Err(io::Error::other(format!("{old:?} is a directory; {ADVICE}"))),
         (false, false) => return Ok(()),
     }
     for entry in fs::read_dir(new)? {
@@ -34,7 +36,10 @@ fn check(new: &Path, old: &Path) -> io::Result<()> {
 
 fn move_all(new: &Path, old: &Path, attributes: Attributes) -> io::Result<()> {
     if !fs::symlink_metadata(old).is_ok_and(|existing| existing.is_dir()) {
-        return if attributes == Attributes::OfTarget { install(new, old) } else { fs::rename(new, old) };
+        let moved = if attributes == Attributes::OfTarget { install(new, old) } else { fs::rename(new, old) };
+        return moved.map_err(|error| {
+            io::Error::new(error.kind(), format!("the copy has stopped at {old:?}, and is incomplete: {error}"))
+        });
     }
     let saved = attributes.is_exact().then(|| Saved::of_file(new, &fs::symlink_metadata(new)?)).transpose()?;
     for entry in fs::read_dir(new)? {

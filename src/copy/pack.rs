@@ -53,13 +53,14 @@ impl<'a> Source<'a> {
         // Dropping it would add the end marker, with which a part could pass for the whole.
         let mut archive = ManuallyDrop::new(Builder::new(&mut output));
         let (root, warn, is_excluded) = (self.path, self.warn, self.is_excluded);
-        let metadata = fs::metadata(root)?;
+        // As with `cp -a`, an exact copy of a link is a link.
+        let metadata = if self.format == Format::Exact { fs::symlink_metadata(root)? } else { fs::metadata(root)? };
         if metadata.is_dir() {
             let add = |path: &Path, name: &Path, metadata: &Metadata| self.add(&mut archive, path, name, metadata);
             walk(root, is_excluded, add, |path| warn(format!("{} was removed during the copy", path.display())))?;
         } else {
             let name = Path::new(root.file_name().unwrap_or_default());
-            self.add(&mut archive, &fs::canonicalize(root)?, name, &metadata)?;
+            self.add(&mut archive, root, name, &metadata)?;
         }
         archive.finish()?;
         output.flush()

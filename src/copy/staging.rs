@@ -3,11 +3,13 @@
 use crate::attributes::{Attributes, Saved};
 use crate::merge::merge;
 use crate::unpack::Unpacked;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+const PREFIX: &str = ".blixard-cp.";
 
 /// Dropping it removes the directory.
 pub struct Staging {
@@ -17,12 +19,28 @@ pub struct Staging {
 
 impl Staging {
     pub fn create(target: PathBuf) -> io::Result<Staging> {
-        let name = format!(".blixard-cp.{}", blixard_text::hex(blixard_util::random::bytes::<8>()?));
+        let name = format!("{PREFIX}{}", blixard_text::hex(blixard_util::random::bytes::<8>()?));
         // A directory may be a mount point, or have a parent that is not writable.
         let is_directory = fs::symlink_metadata(&target).is_ok_and(|target| target.is_dir());
         let directory = if is_directory { target.join(name) } else { target.with_file_name(name) };
         DirBuilder::new().mode(0o700).create(&directory)?;
         Ok(Staging { directory, target })
+    }
+
+    /// Removes the staging directories beside this one that a crash has left. All copies there must call this before
+    /// they write, and keep the returned lock, which tells theirs from an abandoned one.
+    pub fn remove_abandoned(&self) -> io::Result<File> {
+        let lock = File::open(&self.directory)?;
+        if lock.lock().is_err() {
+            // This file system has no locks, so any of them may be in use.
+            return Ok(lock);
+        }
+        for entry in fs::read_dir(self.directory.join(".."))?.flatten() {
+            if entry.file_name().as_bytes().starts_with(PREFIX.as_bytes()) && is_abandoned(&entry.path()) {
+                let _stays = fs::remove_dir_all(entry.path());
+            }
+        }
+        Ok(lock)
     }
 
     /// The file that holds the data as it arrives.
@@ -54,6 +72,13 @@ impl Staging {
             _ => Err(io::Error::other("the source is neither a directory nor a file that can be copied here")),
         }
     }
+}
+
+fn is_abandoned(directory: &Path) -> bool {
+    let Ok(found) = fs::symlink_metadata(directory) else { return false };
+    let is_own = found.is_dir() && found.uid() == rustix::process::geteuid().as_raw();
+    // One without a tree may be about to take its lock.
+    is_own && directory.join("tree").exists() && File::open(directory).is_ok_and(|file| file.try_lock().is_ok())
 }
 
 impl Drop for Staging {

@@ -93,6 +93,35 @@ fn a_single_file_takes_the_targets_name_and_a_cut_archive_is_incomplete() {
 }
 
 #[test]
+fn an_exact_copy_inherits_no_acl_from_its_new_directory() {
+    // The version, then the owner, the user 33, the group, the mask and the others, each with all permissions.
+    let entries = [(1_u16, u32::MAX), (2, 33), (4, u32::MAX), (0x10, u32::MAX), (0x20, u32::MAX)];
+    let entries = entries.map(|(tag, id)| [&tag.to_le_bytes()[..], &[7, 0], &id.to_le_bytes()].concat());
+    let acl = [vec![2, 0, 0, 0], entries.concat()].concat();
+    let dir = tempfile::tempdir().unwrap();
+    shell(dir.path(), TREE);
+    rustix::fs::setxattr(dir.path(), "system.posix_acl_default", &acl, rustix::fs::XattrFlags::empty()).unwrap();
+    install(&archive(&dir.path().join("site")), &dir.path().join("copy"), Attributes::All).unwrap();
+    for name in ["copy", "copy/index", "copy/up"] {
+        let read = rustix::fs::getxattr(dir.path().join(name), "system.posix_acl_access", &mut [0; 99][..]);
+        assert_eq!(read, Err(rustix::io::Errno::NODATA), "{name}");
+    }
+}
+
+#[test]
+fn only_abandoned_staging_directories_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let busy = Staging::create(dir.path().to_owned()).unwrap();
+    let _lock = busy.remove_abandoned().unwrap();
+    fs::create_dir(busy.tree()).unwrap();
+    shell(dir.path(), "mkdir -p .blixard-cp.0/tree other/tree");
+    Staging::create(dir.path().to_owned()).unwrap().remove_abandoned().unwrap();
+    assert!(busy.tree().exists());
+    drop(busy);
+    assert_eq!(shell(dir.path(), "ls -A"), "other\n");
+}
+
+#[test]
 fn zeros_become_holes() {
     use std::io::Write;
     let dir = tempfile::tempdir().unwrap();

@@ -20,6 +20,7 @@ const HEADER_BYTES_MAX: u64 = 16 << 20;
 /// An archive ends with two blocks of zeros, of which the tar crate reads the first.
 const BLOCK_BYTES: usize = 512;
 const BUFFER_BYTES: usize = 128 << 10;
+const ACL_XATTRS: [&str; 2] = ["system.posix_acl_default", "system.posix_acl_access"];
 
 /// A reader whose limit can be changed while the archive owns it.
 struct Limited<'a, R> {
@@ -75,6 +76,12 @@ pub fn unpack(input: impl Read, root: &Path, attributes: Attributes, warn: Warn<
     archive.set_preserve_mtime(false);
     let (mut directories, mut left_out) = (Vec::new(), LeftOut::default());
     let mut buffer = vec![0; BUFFER_BYTES];
+    if attributes == Attributes::All {
+        for name in ACL_XATTRS {
+            // Every file would inherit them from the target's directory. Most directories have none.
+            let _absent = rustix::fs::lremovexattr(root, name);
+        }
+    }
     for entry in archive.entries()? {
         let mut entry = entry?;
         remaining.set(u64::MAX);
@@ -87,6 +94,10 @@ pub fn unpack(input: impl Read, root: &Path, attributes: Attributes, warn: Warn<
             warn(format!("{} is a special file, and is skipped", name.display()));
         } else {
             create(root, &path, &mut entry, &mut buffer).map_err(named)?;
+            if kind == EntryType::Symlink && attributes.is_exact() && directories.is_empty() {
+                let target = fs::read_link(&path)?;
+                warn(format!("{name:?} is a symbolic link, so the copy is a link too, without the data of {target:?}"));
+            }
             let saved = Saved::of_entry(&mut entry).map_err(named)?;
             match kind {
                 // Its time changes with each entry that it gets.

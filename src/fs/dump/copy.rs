@@ -80,7 +80,12 @@ impl GuestSession {
     }
 
     fn file(&self, name: &str, mode: OpenMode) -> Result<RequestFile, Refusal> {
-        RequestFile::open_as(&self.open, &format!("{}/{name}", self.directory), mode)
+        match RequestFile::open_as(&self.open, &format!("{}/{name}", self.directory), mode) {
+            Err(refusal) if refusal.code == Code::NotFound => {
+                Err(Refusal::fault(format!("the guest of {} has stopped during the copy; copy again", self.vm)))
+            }
+            opened => opened,
+        }
     }
 
     fn readable(&self, name: &str) -> Result<RequestFile, Refusal> {

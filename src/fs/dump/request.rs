@@ -128,7 +128,7 @@ impl Request {
             }
             "tar" => {
                 let is_exact = attributes.parsed("exact", yes_no::parse)?.unwrap_or_default();
-                arguments = tar_arguments(&path, may_be_partial, is_exact);
+                arguments = tar_arguments(&attributes, &path, may_be_partial, is_exact);
             }
             _ => {}
         }
@@ -136,8 +136,12 @@ impl Request {
     }
 }
 
-fn tar_arguments(path: &str, may_be_partial: bool, is_exact: bool) -> Vec<String> {
-    let words = ["tar", path, if may_be_partial { "partial" } else { "whole" }];
+fn tar_arguments(attributes: &Attributes<'_>, path: &str, may_be_partial: bool, is_exact: bool) -> Vec<String> {
+    // An exact archive follows a link only if a slash comes after it.
+    let given = attributes.text("path").unwrap_or_default();
+    let follows_link = is_exact && (given.ends_with('/') || given.ends_with("/."));
+    let path = if follows_link { format!("{path}/") } else { path.to_owned() };
+    let words = ["tar", &path, if may_be_partial { "partial" } else { "whole" }];
     words.into_iter().chain(is_exact.then_some("exact")).map(str::to_owned).collect()
 }
 
@@ -158,7 +162,7 @@ fn parse_copy(attributes: &Attributes<'_>, path: &str, may_be_partial: bool) -> 
     let is_version =
         source.contains(['/', '@']) || source.starts_with(VOLUME_PREFIX) || source.starts_with(SUPPLIED_PREFIX);
     let source = if is_version {
-        CopySource::Version { version: source, arguments: tar_arguments(path, may_be_partial, true) }
+        CopySource::Version { version: source, arguments: tar_arguments(attributes, path, may_be_partial, true) }
     } else {
         let is_recursive = attributes.parsed("recursive", yes_no::parse)?.unwrap_or(true);
         CopySource::Guest { vm: source, path: given.to_owned(), is_recursive }

@@ -22,10 +22,22 @@ first second
 # A running guest is a source too, and a failure changes nothing.
 $ blixard cp web:/srv/site web:/tmp; blixard cp -r web:/srv/site web:/tmp/copy; blixard cp web/monday:/srv/site/index web:/srv/missing/
 blixard: in web: /srv/site is a directory; use -r
-blixard: in web: /srv/missing/: no such directory
+blixard: in web: /srv/missing is not a directory; create it, or copy a parent directory
 [exit 1 1]
 $ diff <(listing web /srv/site) <(listing web /tmp/copy); guest web 'ls -A /srv /tmp | xargs'
 /srv: cgi-bin mail site /tmp: copy
+
+# A link comes back as a link, and a file replaces one. Neither changes the file that the present link leads to.
+$ guest web 'mkdir /srv/app; cd /srv/app; mkdir 1 2; echo one >1/v; echo two >2/v; ln -s 1 current; echo page >page; touch gone'
+$ blixard snapshot create web tuesday >/dev/null; guest web 'cd /srv/app; ln -sfn 2 current; ln -sf 2/v page; rm gone'
+$ guest web 'mkdir -p /srv/app/.blixard-cp.0123/tree'; blixard cp -r web/tuesday:/srv/app/{current,page,gone} web:/srv/app
+blixard: warning: in web: "current" is a symbolic link, so the copy is a link too, without the data of "1"
+$ blixard cp -r web/tuesday:/srv/app/current/. web:/srv/app/3; guest web 'cd /srv/app; readlink current; cat page 2/v 3/v; ls -A' | xargs
+1 page two one 1 2 3 current gone page
+$ blixard cp -r web/tuesday:/srv/app/1 web:/srv/app/1; blixard cp -r web/tuesday:/srv/app/1 web:/srv/missing/
+blixard: warning: in web: the copy is the new /srv/app/1/1; to replace the files of a directory, give its parent as the target
+blixard: in web: /srv/missing is not a directory...
+[exit 1]
 
 # -a keeps all but the special bits on this machine, in both directions. Any copy keeps a sparse file small.
 $ cd $SCRATCH; blixard cp -a web/monday:/srv/site exact; blixard cp -r web:/srv/site plain; stat -c '%a %u:%g %h %y %n' exact/{index,tool}; du -k {exact,plain}/sparse

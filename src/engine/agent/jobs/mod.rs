@@ -293,7 +293,8 @@ impl JobRunner {
 
     pub(super) async fn start_reader(&self, disks: usize, may_load_template: bool) -> Result<ReaderVm, Refusal> {
         let failed = |reason: &dyn std::fmt::Display| Refusal::fault(format!("cannot start a reader: {reason}"));
-        let adapter = self.0.adapters.named("vm").ok_or_else(|| failed(&"this node runs no jobs in VMs"))?;
+        let missing = "this node runs no jobs in VMs; 'blixard doctor' on its host says why";
+        let adapter = self.0.adapters.named("vm").ok_or_else(|| failed(&missing))?;
         let spec = self.0.images.for_reader(disks, may_load_template).await.map_err(|error| failed(&error))?;
         adapter.start_reader(spec).await.map_err(|error| failed(&error))
     }

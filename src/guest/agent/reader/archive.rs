@@ -6,13 +6,14 @@ use blixard_copy::pack::{Format, Source};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// With `may_be_partial`, a directory that has a problem is left out. Its attributes are those of a mount point, which
 /// a put back must not give to the real directory.
 pub(super) fn exact(view: &View, path: &Path, may_be_partial: bool, output: File) -> Result<(), ReadError> {
-    let real = view.find(path)?;
+    let real = find_without_following(view, path)?;
     check_whole(view, &real, may_be_partial)?;
     let has_problems = !view.problems_below(&real).is_empty();
     let has_problem = |path: &Path, _| has_problems && view.problem_at(&real.join(path)).is_some();
@@ -21,6 +22,20 @@ pub(super) fn exact(view: &View, path: &Path, may_be_partial: bool, output: File
     let record = |warning| damage.set(Some(warning));
     Source::new(&real, Format::Exact, &record).excluding(&has_problem).pack(buffered(output)).map_err(at(&real))?;
     damage.take().map_or(Ok(()), |warning| Err(io::Error::other(warning).into()))
+}
+
+/// A link at the end of the path is not followed, unless a slash comes after it.
+fn find_without_following(view: &View, path: &Path) -> Result<PathBuf, ReadError> {
+    let text = path.as_os_str().as_bytes();
+    let names_directory = text.ends_with(b"/") || text.ends_with(b"/.");
+    if !names_directory
+        && let (Some(parent), Some(name)) = (path.parent(), path.file_name())
+        && let Ok(link) = view.find(parent).map(|parent| parent.join(name))
+        && link.is_symlink()
+    {
+        return Ok(link);
+    }
+    view.find(path)
 }
 
 fn check_whole(view: &View, real: &Path, may_be_partial: bool) -> Result<(), ReadError> {

@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write};
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 const BUFFER_BYTES: usize = 128 << 10;
@@ -20,7 +20,7 @@ const WARNINGS_MAX: usize = 16;
 
 pub(super) fn pack(path: &str, is_shallow: bool) -> io::Result<()> {
     let path = local_path(path);
-    if is_shallow && path.is_dir() {
+    if is_shallow && path.is_dir() && !path.is_symlink() {
         return Err(io::Error::other(format!("{} is a directory; use -r", path.display())));
     }
     let output = BufWriter::with_capacity(BUFFER_BYTES, File::from(io::stdout().as_fd().try_clone_to_owned()?));
@@ -38,8 +38,11 @@ pub(super) fn install(path: &str, name: &str, keep: &str) -> io::Result<()> {
     hangup.thread_block()?;
     let hangups = SignalFd::with_flags(&hangup, SfdFlags::SFD_NONBLOCK)?;
 
-    let target = target_of(&local_path(path), &PathBuf::from(OsString::from_vec(unescape(name))))?;
+    let (path, name) = (local_path(path), PathBuf::from(OsString::from_vec(unescape(name))));
+    let target = target_of(&path, &name)?;
+    let is_nested = path.is_dir() && path.file_name() == Some(name.as_os_str()) && !target.exists();
     let staging = Staging::create(target.clone()).map_err(at(target.parent().unwrap_or(&target)))?;
+    let _lock = staging.remove_abandoned()?;
     fs::create_dir(staging.tree())?;
     let mut input = BufReader::with_capacity(BUFFER_BYTES, File::from(io::stdin().as_fd().try_clone_to_owned()?));
     let count = Cell::new(0);
@@ -50,23 +53,34 @@ pub(super) fn install(path: &str, name: &str, keep: &str) -> io::Result<()> {
         return Err(io::Error::other("the copy was abandoned"));
     }
     staging.install(unpacked, attributes).map_err(at(&target))?;
+    if is_nested {
+        let advice = "to replace the files of a directory, give its parent as the target";
+        warn(&count, &format!("the copy is the new {}; {advice}", target.display()));
+    }
     // What the user has put back must survive a kill of the VM.
     Ok(rustix::fs::syncfs(File::open(if target.is_dir() { &target } else { target.parent().unwrap_or(&target) })?)?)
 }
 
-/// A link at the target is followed, as by cp(1).
+/// The copy replaces a link of its name. Writing through the link would destroy a file that the user has not named.
 fn target_of(path: &Path, name: &Path) -> io::Result<PathBuf> {
-    let target = if path.is_dir() { path.join(name) } else { path.to_owned() };
-    let Ok(real) = fs::canonicalize(&target) else {
-        if path.to_string_lossy().ends_with("/.") {
-            return Err(io::Error::other(format!("{} is not a directory", path.components().as_path().display())));
-        }
-        return Ok(target);
-    };
-    if !real.is_dir() && !real.is_file() {
+    let is_contents = name == Path::new(".");
+    let text = path.as_os_str().as_bytes();
+    if path.is_dir() {
+        let directory = fs::canonicalize(path)?;
+        return if is_contents { Ok(directory) } else { check_replaceable(directory.join(name)) };
+    }
+    if text.ends_with(b"/.") || (text.ends_with(b"/") && !is_contents) {
+        let directory = path.components().as_path().display();
+        return Err(io::Error::other(format!("{directory} is not a directory; create it, or copy a parent directory")));
+    }
+    check_replaceable(path.to_owned())
+}
+
+fn check_replaceable(target: PathBuf) -> io::Result<PathBuf> {
+    if fs::metadata(&target).is_ok_and(|existing| !existing.is_dir() && !existing.is_file()) {
         return Err(io::Error::other(format!("{} is not a regular file", target.display())));
     }
-    Ok(real)
+    Ok(target)
 }
 
 /// The path is escaped, and may start with `~USER`.
