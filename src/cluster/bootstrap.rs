@@ -62,12 +62,12 @@ pub fn check_no_cluster(data: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Checks that the token is for the cluster to which the data directory belongs.
-pub fn check_token(token: &str, data: &Path, member: &Member) -> Result<(), ClusterError> {
+/// Checks that the token is for the cluster to which the data directory belongs. Returns the addresses in it.
+pub fn check_token(token: &str, data: &Path, member: &Member) -> Result<Vec<String>, ClusterError> {
     let token = JoinToken::parse(token).map_err(ClusterError::Refused)?;
     let identity = Identity::read(&ca::node_identity(data))?;
     if identity.authority_sha256() == Some(token.authority_sha256) {
-        return Ok(());
+        return Ok(token.addresses);
     }
     Err(ClusterError::WrongCluster {
         data: data.to_owned(),

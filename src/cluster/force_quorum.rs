@@ -110,6 +110,17 @@ impl ForcedQuorum {
         if self.dir.path().join("log").join(raft::REJOIN_MARKER).exists() {
             text += "THIS NODE'S STORE IS KNOWN TO BE OUTDATED OR DAMAGED. Use another voter's if one has survived.\n";
         }
+        let is_follower = |node: &&Node| node.role != NodeRole::Voter && node.id != NodeId(self.member.node);
+        let followers = Vec::from_iter(state.nodes.iter().filter(is_follower));
+        if let Some(first) = followers.first() {
+            text += &format!(
+                "The {} learners and workers, such as {}, go back to this log too, and stop the VMs that it lacks. If \
+                 this node was down before the other voters, look for newer disks in their 'nodes/NAME/leaks' before \
+                 you recover a VM.\n",
+                followers.len(),
+                first.name
+            );
+        }
         text + &format!(
             "The log here ends at entry {} of {}. Whatever they have committed later is lost, such as new VMs, \
              OpenTofu states, and revocations of certificates and tokens.\n\

@@ -1,5 +1,7 @@
 //! The node's member file at startup: joining a cluster, and checking the options against an existing membership.
 
+use super::address_change::{Answering, Rejection, announce_once};
+use super::decommission::decommission_node;
 use super::{ServeError, StartOptions, cert_renewal, peer_service};
 use blixard_cluster::bootstrap::{self, ClusterError, Joiner};
 use blixard_cluster::member_file::{self, Member, MemberError};
@@ -7,6 +9,7 @@ use blixard_cluster::{ca, force_quorum};
 use blixard_config::{Config, ConfigSource};
 use blixard_engine::DataDir;
 use blixard_engine_state::STATE_FORMAT_MIN;
+use blixard_peers::Peer;
 use blixard_text::Refusal;
 use std::path::Path;
 
@@ -37,6 +40,7 @@ pub(super) async fn load_or_join(config: &Config, data_dir: &Path, start: &Start
 pub async fn join_cluster(config: &Config, token: &str, advertise: &str) -> Result<String, ServeError> {
     let token = if token == TOKEN_FROM_STDIN { read_token_from_stdin().await? } else { token.to_owned() };
     let data = config.data_dir.display();
+    leave_if_removed(config, &token).await?;
     // This comes before the lock, so that a script can repeat the command beside the running node.
     if let Ok(member) = Member::read(&config.data_dir) {
         check_already_joined(&config.data_dir, &member, &token)?;
@@ -54,6 +58,24 @@ pub async fn join_cluster(config: &Config, token: &str, advertise: &str) -> Resu
         "joined cluster '{cluster}' as node '{name}' in {data}: other nodes will reach it at {address}\n\
          start it: systemctl enable --now blixard, or blixard serve --data {data}\n"
     ))
+}
+
+/// A host that was forgotten while it was off still takes itself for a member.
+async fn leave_if_removed(config: &Config, token: &str) -> Result<(), ServeError> {
+    let Ok(member) = Member::read(&config.data_dir) else { return Ok(()) };
+    // The caller reports a wrong token.
+    let Ok(addresses) = bootstrap::check_token(token, &config.data_dir, &member) else { return Ok(()) };
+    let identity = peer_service::load_identity(&config.data_dir, &member)?;
+    // A token has no Raft ids, and only the answer matters here.
+    let peers = Vec::from_iter(addresses.into_iter().map(|address| Peer { raft: 0, address }));
+    if announce_once(&identity, &member, &peers, &Answering::default()).await != Err(Rejection::Removed) {
+        return Ok(());
+    }
+    let data_dir = DataDir::open(&config.data_dir)?;
+    match decommission_node(config, data_dir.path()).await {
+        ServeError::Removed => Ok(()),
+        error => Err(error),
+    }
 }
 
 /// Whether other members hold a copy of this node's log.

@@ -133,7 +133,10 @@ async fn run(
     disk_reserve::attach(&config.data_dir);
     // Only a member with peers waits for free space: a worker has no local log, and a single node refuses writes when
     // space is low.
-    if Member::read(&config.data_dir).is_ok_and(|member| !member.worker && !member.peers.is_empty()) {
+    let known = Member::read(&config.data_dir);
+    let has_log_and_peers = known.as_ref().is_ok_and(|member| !member.worker && !member.peers.is_empty());
+    let is_rejoining = known.is_ok_and(|member| rejoin::is_needed(&config.data_dir, &member));
+    if has_log_and_peers {
         tokio::select! {
             () = disk_space::wait_for_space(&config.data_dir) => {}
             () = signals.recv() => return Ok(()),
@@ -161,7 +164,15 @@ async fn run(
         Err(ServeError::Log(LogError::Damaged { detail, .. })) if has_peers(config) => {
             return Err(rejoin::abandon_store(&config.data_dir, detail));
         }
-        Err(error @ ServeError::Log(LogError::Version { .. } | LogError::Copied(_) | LogError::Archive(_))) => {
+        // A witness that was put back from an image of its disk has nothing stale but its store.
+        Err(ServeError::Log(LogError::Copied { last_boot, has_disks: false, .. })) if has_log_and_peers => {
+            let reason = "this data directory is an older copy".to_owned();
+            let restart =
+                if is_rejoining { ServeError::Restart(reason) } else { rejoin::abandon_store(data_dir.path(), reason) };
+            data_dir.continue_after(last_boot)?;
+            return Err(restart);
+        }
+        Err(error @ ServeError::Log(LogError::Version { .. } | LogError::Copied { .. } | LogError::Archive(_))) => {
             data_dir.undo_start()?;
             return Err(error);
         }

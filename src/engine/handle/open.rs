@@ -224,12 +224,16 @@ impl Engine {
 /// Rejects a reused start number, whose entries would be mistaken for duplicates of old ones.
 fn check_boot(state: &State, node: NodeId, boot: u64) -> Result<(), LogError> {
     match state.nodes.last_entry_of(node) {
-        Some((last, _)) if last >= boot => Err(LogError::Copied(format!(
-            "this data directory is out of date: it says that this is start {boot} of node {node}, but the log has \
+        Some((last, _)) if last >= boot => Err(LogError::Copied {
+            message: format!(
+                "this data directory is out of date: it says that this is start {boot} of node {node}, but the log has \
              entries from start {last}. If another host is running a copy of it, stop that one. Then remove the node \
              and let this host join again; a worker or a single node can instead continue once {last} is written to \
              the file 'boot' in its data directory"
-        ))),
+            ),
+            last_boot: last,
+            has_disks: state.vms.count_on(node) > 0 || state.volumes.on_node(node).next().is_some(),
+        }),
         _ => Ok(()),
     }
 }

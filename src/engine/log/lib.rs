@@ -89,8 +89,14 @@ pub enum LogError {
         detail: String,
     },
     /// This data directory is a stale copy: the node has since run elsewhere, or from a newer copy.
-    #[error("{0}")]
-    Copied(String),
+    #[error("{message}")]
+    Copied {
+        message: String,
+        /// The newest start that the log has entries of.
+        last_boot: u64,
+        /// Whether the node has VMs or volumes, whose disks would be stale too.
+        has_disks: bool,
+    },
     /// The history database that belongs to the log cannot be used.
     #[error("{0}")]
     Archive(String),

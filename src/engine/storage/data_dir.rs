@@ -67,6 +67,11 @@ impl DataDir {
         write_count(&self.path.join("boot"), self.boot - 1)
     }
 
+    /// Makes the next start follow this one, which a newer copy of the directory has had.
+    pub fn continue_after(self, boot: u64) -> Result<(), DataDirError> {
+        write_count(&self.path.join("boot"), boot)
+    }
+
     /// The number of this start, counting from 1.
     pub fn boot(&self) -> u64 {
         self.boot

@@ -219,7 +219,7 @@ pub(crate) fn remove_node(tx: &mut Transaction<'_>, node: &Node) -> Result<Reply
     if !placed.is_empty() {
         let advice = match node.is_live() {
             true => "drain it first",
-            false => "use 'forget' if it is permanently gone; otherwise bring it back and drain it",
+            false => "bring it back and drain it; if it is permanently gone, use 'recover' and then 'forget'",
         };
         let (name, vms) = (&node.name, Message::join(placed, ", "));
         return Err(Refusal::busy(message!("node '{name}' is busy: it has the VMs ", vms, "; {advice}")));

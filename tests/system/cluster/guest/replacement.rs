@@ -60,7 +60,7 @@ fn the_last_voter_goes_on_with_its_guest_and_users_and_two_new_hosts_join() {
     alpha.start(&[]);
     assert_ne!(secret(&alpha), old_secret);
     assert_eq!(alpha.blixard(&["exec", "-n", "web", "--", "echo", "alive"]), "alive\n");
-    let created = alpha.blixard(&["--at", "10.98.0.1", "--identity", &identity, "vm", "create", "new", "image=tiny"]);
+    let created = alpha.blixard(&["--at", "10.98.0.1", "--identity", &identity, "vm", "create", "app", "image=tiny"]);
     assert_eq!(created, "1002\n");
 
     for name in ["beta", "gamma"] {
@@ -92,7 +92,7 @@ fn dropped_voters_that_return_stop_their_guests_and_one_brings_its_disk_back() {
     // Both are only cut off, and go on with a quorum of their own.
     lab.drop_traffic(&[(0, 1), (1, 0), (0, 2), (2, 0), (3, 1), (1, 3), (3, 2), (2, 3)]);
     alpha.stop();
-    alpha.blixard(&["cluster", "force-quorum", "--yes"]);
+    assert_says(alpha, &["cluster", "force-quorum", "--yes"], "such as delta, go back to this log too");
     alpha.start(&[]);
     wait_for("the learner's rejoin", || learner.log_text().contains("rejoins with an empty store"));
     wait_for("the learner's write", || learner.accepts_write("through-learner"));
@@ -143,6 +143,11 @@ fn a_voter_that_is_put_back_from_an_older_image_rejoins_under_a_new_raft_id() {
     let image = lab.dir().join("image");
     witness.stop();
     assert!(Command::new("cp").arg("-a").arg(witness.data()).arg(&image).status().unwrap().success());
+    // The image is many starts behind.
+    for _ in 0..3 {
+        witness.start(&[]);
+        witness.stop();
+    }
     witness.start(&[]);
     assert!(witness.accepts_write("newer"));
     witness.stop();
@@ -153,5 +158,20 @@ fn a_voter_that_is_put_back_from_an_older_image_rejoins_under_a_new_raft_id() {
     assert!(witness.read("users/list").contains("newer"));
     assert_ne!(witness.value(&status, "raft-id"), raft_id);
     nodes.push(witness);
+    await_voters(&nodes, 3);
+}
+
+#[test]
+fn a_host_that_was_forgotten_while_it_was_off_joins_with_a_new_token() {
+    let lab = Lab::new(3);
+    let mut nodes = cluster(&lab, 3);
+    let [alpha, beta, _] = &mut nodes[..] else { unreachable!() };
+    alpha.stop();
+    await_lost(beta, "alpha");
+    beta.blixard(&["node", "forget", "alpha"]);
+    let (token, address, mount) = (beta.token("voter"), alpha.address(), alpha.path("").display().to_string());
+    let join = ["cluster", "join", &token, "--node", "alpha", "--advertise", &address, "--mount", &mount];
+    assert_says(alpha, &join, "joined cluster 'lab' as node 'alpha'");
+    alpha.start(&[]);
     await_voters(&nodes, 3);
 }
