@@ -51,6 +51,13 @@ mkdir -p /etc/containers/registries.conf.d
 search=/etc/containers/registries.conf.d/00-blixard.conf
 [ -s $search ] || echo 'unqualified-search-registries = ["docker.io"]' >$search
 
+# Before 1.40, the cache key of a RUN lacks its here-document if an ARG comes first.
+has_here_document() { grep -viE '^ *(COPY|ADD|#)' "$dockerfile" | grep -q '<<'; }
+if buildah --version | grep -qE 'version 1\.[23][0-9]\.' && grep -qiE '^ *ARG ' "$dockerfile" && has_here_document; then
+    echo "this build uses no cache, because Buildah before 1.40 overlooks a changed here-document after an ARG"
+    set -- --no-cache "$@"
+fi
+
 # Only Docker's format has HEALTHCHECK. The VM isolates the steps, so they need no container runtime.
 buildah build --layers --force-rm --format docker --isolation chroot --authfile "$work/auth.json" \
     --iidfile "$work/id" --tag "$name" --file "$dockerfile" "$@" . </dev/null

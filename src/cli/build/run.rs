@@ -177,6 +177,8 @@ impl Build {
             reason += "; a step was killed, perhaps for lack of memory; add memory=4G to this command";
         } else if tail.contains("http response to https client") {
             reason += "; for a registry without TLS, end this command with '-- --tls-verify=false'";
+        } else if tail.contains("initializing source docker://") {
+            reason += "; FROM takes an image of a registry or one that this builder has built, but no imported image";
         }
         Err(self.failure(reason))
     }

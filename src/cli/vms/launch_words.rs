@@ -5,7 +5,8 @@ use blixard_command::kind;
 use blixard_command::output::warn;
 use blixard_text::attrs::shown;
 use clap::Args;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 const DOCKER: &str = "Flags as in Docker";
 
@@ -70,6 +71,25 @@ impl NewVm {
     pub(super) fn values(&self, key: &str) -> Vec<&str> {
         self.attrs.iter().filter_map(|word| word.strip_prefix(key)?.strip_prefix('=')).collect()
     }
+
+    /// Volumes are mounted first, so a share would hide one, and get the writes that are meant for it.
+    fn check_nothing_is_covered(&self) -> Result<(), Failure> {
+        let mounts = self.values("mount").into_iter().flat_map(|list| list.split(','));
+        let volume_paths = Vec::from_iter(mounts.filter_map(|mount| mount.split(':').nth(1)));
+        let mut shared_paths = BTreeSet::new();
+        for SharedDirectory { path, .. } in &self.directories {
+            if !shared_paths.insert(Path::new(path)) {
+                return Err(Failure::Vm(format!("two directories are given for {path}; leave one out")));
+            }
+            if let Some(inner) = volume_paths.iter().find(|inner| Path::new(inner).starts_with(path)) {
+                return Err(Failure::Vm(format!(
+                    "the directory at {path} would hide the volume at {inner}; share only the subdirectories that you \
+                     edit, as in -v ./src:{path}/src, or mount the volume elsewhere"
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl LaunchWords {
@@ -114,7 +134,9 @@ impl LaunchWords {
         }
         attrs.extend(self.flag_attributes()?);
         attrs.extend(argument_attributes(arguments)?);
-        Ok(NewVm { image, name, attrs, directories })
+        let new = NewVm { image, name, attrs, directories };
+        new.check_nothing_is_covered()?;
+        Ok(new)
     }
 
     fn flag_attributes(&self) -> Result<Vec<String>, Failure> {
@@ -218,6 +240,9 @@ mod tests {
         assert_eq!(outcome("redis c -v .:/a --volume /tmp:/b:ro"), "redis c: ");
         assert!(outcome("redis c -v /etc/passwd:/a").contains("--file FILE:/PATH"));
         assert!(outcome("redis c -v /app/node_modules").contains("a volume needs a name"));
+        assert!(outcome("node c -v .:/app -v modules:/app/node_modules").contains("would hide the volume"));
+        assert!(!outcome("node c -v ./src:/app/src -v modules:/app").contains("would hide"));
+        assert!(outcome("node c -v .:/app -v ./www:/app/").contains("two directories"));
         assert!(outcome("redis c -v .:a").contains("expected ./DIR:/PATH"));
     }
 

@@ -13,6 +13,11 @@ $ eventually grep begun $SCRATCH/slow; printf 'FROM app\nRUN touch /tmp/other\n'
 ready
 $ eventually guest $builder '! /.blixard/ps | grep -e "[b]uildah" -e "[s]leep 1234"'; has images/app sha256 $old
 
+# An edited here-document runs again.
+$ here_document() { printf 'FROM app\nARG A=1\nRUN <<END\necho %s >/tmp/word\nEND\n' $1 | build other -f -; }; here_document one; here_document two
+updated
+updated
+
 # Two builds of one image take turns.
 $ echo twice >$project/site/index.html; again >$SCRATCH/first & again >$SCRATCH/second; wait $!; sort $SCRATCH/{first,second} | xargs
 unchanged updated

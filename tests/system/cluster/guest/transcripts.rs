@@ -199,7 +199,7 @@ fn a_share_that_waits_is_mounted_before_the_first_start() {
 
 #[test]
 fn a_dockerfile_is_built_launched_with_a_directory_and_updated() {
-    run(with_outside, 1, "build");
+    run(with_outside, 1, "build clean-up");
 }
 
 #[test]
@@ -623,12 +623,12 @@ mod soak {
 
         #[test]
         fn builds_fail_overlap_and_fill_their_cache() {
-            run(with_outside, 1, "build build-cases");
+            run(with_outside, 1, "build build-cases clean-up");
         }
 
         #[test]
         fn ten_dockerfiles_give_the_same_files_as_outside_a_vm() {
-            run(with_outside, 1, "build-dockerfiles");
+            run(with_outside, 1, "build-dockerfiles clean-up");
         }
     }
 
