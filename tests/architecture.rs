@@ -23,11 +23,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("client", &["api", "ninep"]),
     // Client commands use nothing but the tree.
     ("cli", &["api", "backup", "client", "command", "copy", "ninep", "userdata"]),
+    ("cli::build", &["api", "cli", "client", "command", "guest::container", "share::protocol"]),
     ("cli::dump", &["api", "backup", "cli", "client", "command", "fs::fuse", "fs::tree", "ninep"]),
     ("cli::jobs::follow", &["cli", "client", "command", "fs::tree", "ninep"]),
     ("cli::guest_access::cpu", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::share", &["cli", "client", "command", "ninep", "share"]),
     ("cli::guest_access::ssh", &["cli", "client", "command", "guest::ssh_keys", "ninep"]),
+    ("cli::vms::launch_shares", &["api", "cli", "client", "command", "guest::service", "share::protocol"]),
     ("cli::mount", &["cli", "client", "command", "fs::fuse", "fs::remote", "ninep"]),
     (
         "cli::node",

@@ -1,7 +1,7 @@
 //! The commands that talk to a running node. They are ordinary 9P clients.
 
 use super::files::{self, WaitTimeout};
-use super::{context, guest_access, history, image, job_link, jobs, linux, secret, specs, vms};
+use super::{context, guest_access, history, image, job_link, jobs, secret, specs, vms};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print, print_error, warn};
@@ -276,15 +276,7 @@ pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
     if matches!(verb, Ls { .. } | Cat { .. } | Write { .. } | New { .. } | Rm { .. }) {
         return finish(async { connect_and_run(at, verb).await.map_err(Failure::with_path) }, ExitCode::FAILURE);
     }
-    match verb {
-        ClientCommand::Image(image::ImageCommand::Build(build)) => finish(linux::build(at, build), ExitCode::FAILURE),
-        ClientCommand::Vm(vms::VmCommand::Launch(launch)) => match launch.with_directories() {
-            Ok(None) => run_as_step(at, verb),
-            Ok(Some(new)) => finish(linux::launch_with_shares(at, launch, &new), ExitCode::FAILURE),
-            Err(failure) => finish(async { Err(failure) }, ExitCode::FAILURE),
-        },
-        _ => run_as_step(at, verb),
-    }
+    run_as_step(at, verb)
 }
 
 /// Like [`run`], for a user who has named no file, and so is told of none.

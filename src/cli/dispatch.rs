@@ -2,8 +2,10 @@
 
 use super::args::{Command, CommandLine};
 use super::client::{self, ClientCommand, ConnectArgs};
+use super::image::ImageCommand;
 use super::node_args::{ClusterCommand, KeyCommand, NodeCommand};
-use super::{context, proxy, top, users};
+use super::vms::VmCommand;
+use super::{context, linux, proxy, top, users};
 use blixard_backup::directory::DirectoryCommand;
 use blixard_client::internal::line;
 use blixard_command::output::{exit_code, report};
@@ -18,7 +20,7 @@ pub(super) fn run(CommandLine { at, command }: CommandLine, run_node_command: Ru
         DirectoryCommand::Fetch(arguments) => on_node(NodeCommand::FetchBackups(arguments)),
     };
     match command {
-        Command::Client(command) => client::run(&at, &command),
+        Command::Client(command) => run_client(&at, &command),
         Command::Linux(command) => command.run(&at),
         Command::Top => match client::block_on(async { top::run(&at).await.map_err(|failure| failure.to_string()) }) {
             Ok(exit_code) => exit_code,
@@ -65,4 +67,18 @@ pub(super) fn run(CommandLine { at, command }: CommandLine, run_node_command: Ru
 pub fn refuse_node_command(_at: &ConnectArgs, _command: NodeCommand) -> ExitCode {
     let message = "this program is only the client; run this command on a node, where the package 'blixard' has it";
     exit_code(Err(message.to_owned()))
+}
+
+/// The two commands that share a directory need Linux.
+fn run_client(at: &ConnectArgs, command: &ClientCommand) -> ExitCode {
+    let on_failure = ExitCode::FAILURE;
+    match command {
+        ClientCommand::Image(ImageCommand::Build(build)) => client::finish(linux::build(at, build), on_failure),
+        ClientCommand::Vm(VmCommand::Launch(launch)) => match launch.with_directories() {
+            Ok(None) => client::run(at, command),
+            Ok(Some(new)) => client::finish(linux::launch_with_shares(at, launch, &new), on_failure),
+            Err(failure) => client::finish(async { Err(failure) }, on_failure),
+        },
+        _ => client::run(at, command),
+    }
 }

@@ -10,7 +10,6 @@ use super::truncations::Truncations;
 use crate::access::confinement::with_vm_names;
 use crate::access::open_quota::OpenQuota;
 use crate::forward::peer_pool::PeerPool;
-use crate::nodes::health::Outage;
 use blixard_engine::local::backup_job::PlanRequest;
 use blixard_engine::{Engine, LocalHost};
 use blixard_engine_services::images::ImageStore;
@@ -24,10 +23,18 @@ use blixard_text::Refusal;
 use blixard_util::clock::HybridTime;
 use futures::future::{BoxFuture, join_all};
 use std::any::{Any, type_name};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
+
+/// What a node without a quorum has found out by dialling the members. Its state says only how they were before.
+#[derive(Debug, Clone)]
+pub struct Outage {
+    pub silent: BTreeSet<NodeId>,
+    pub reason: String,
+}
 
 /// The tree over an engine and its host. Clones share the same state.
 #[derive(Clone)]

@@ -2,19 +2,11 @@
 
 use super::node;
 use crate::core::table::RequestContext;
-use blixard_engine_state::{HealthState, Node, NodeId, NodePart, State, Vm};
+use blixard_engine_state::{HealthState, Node, NodePart, State, Vm};
 use blixard_text::{Refusal, kv::KeyValues};
-use std::collections::BTreeSet;
 
 /// The reasons share one line of `/status`.
 const REASONS_MAX: usize = 4;
-
-/// What a node without a quorum has found out by dialling the members. Its state says only how they were before.
-#[derive(Debug, Clone)]
-pub struct Outage {
-    pub silent: BTreeSet<NodeId>,
-    pub reason: String,
-}
 
 pub(crate) fn is_live(request: &RequestContext<'_>, node: &Node) -> bool {
     node.is_live() && !request.server.outage().is_some_and(|outage| outage.silent.contains(&node.id))

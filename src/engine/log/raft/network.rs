@@ -16,6 +16,7 @@ use super::wire::{RaftRequest, RaftResponse};
 use crate::SnapshotGate;
 use crate::forward::MemberTransport;
 use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -269,7 +270,7 @@ impl RaftClient {
     /// Makes the member rejoin. Its new id needs a majority without it, which the only other voter is not.
     async fn report_reversion(&self) -> RPCError<RaftTypes> {
         let server = self.network.server();
-        let members = server.map(|server| super::members::metrics(&server.raft).membership_config);
+        let members = server.map(|server| server.raft.metrics().borrow_watched().membership_config.clone());
         let voters = Vec::from_iter(members.iter().flat_map(|members| members.voter_ids()));
         if voters.len() == 2 && voters.contains(&self.target) {
             blixard_util::error!(self.target, "the other voter's log has gone backwards; restart this node's daemon");

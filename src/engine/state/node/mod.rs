@@ -16,7 +16,6 @@ use super::rules::RULES_POSITIONAL;
 use super::{
     AdapterOffers, Event, History, Lease, NodeId, NodeProblem, NodeRole, Platform, RaftId, State, Subject, VmId,
 };
-use crate::scheduler::drain_return::LastDrain;
 use crate::support::keyword_enum::words;
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -183,6 +182,14 @@ pub struct Node {
     pub exclusion: Option<Exclusion>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub last_drain: Arc<LastDrain>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastDrain {
+    /// The VMs that the node had when the drain began.
+    pub(crate) vms: Arc<[VmId]>,
+    /// During a return, how many of them have had their turn.
+    pub(crate) turns: Option<usize>,
 }
 
 impl Node {

@@ -1,8 +1,8 @@
 //! The nodes of the cluster, and the position and timestamp of each one's last entry.
 
 use super::votes::VoterRecord;
+use crate::node::LastDrain;
 use crate::restore::FirstNode;
-use crate::scheduler::drain_return::LastDrain;
 use crate::support::index::update_index;
 use crate::support::sub_state::stored_as;
 use crate::transaction::context::Context;

@@ -2,25 +2,16 @@
 //!
 //! The node's lease renewals drive it, so it costs other entries nothing. No VM is restarted for its return.
 
+use crate::node::LastDrain;
 use crate::operation::migration::apply::migrate;
 use crate::transaction::Transaction;
 use crate::{EventKind, Node, NodeId, OperationKind, State, Vm, VmId};
 use blixard_text::Refusal;
-use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// The most VMs that are on their way at once. They share the node's link.
 const RETURNS_MAX: usize = 4;
 /// The most VMs that a message names.
 const VMS_NAMED_MAX: usize = 8;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastDrain {
-    /// The VMs that the node had when the drain began.
-    vms: Arc<[VmId]>,
-    /// During a return, how many of them have had their turn.
-    turns: Option<usize>,
-}
 
 pub(crate) fn record_vms(tx: &mut Transaction<'_>, id: NodeId) {
     if tx.rules().records_drained_vms() {
