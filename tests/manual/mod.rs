@@ -38,7 +38,7 @@ fn every_page_that_the_code_names_exists() {
             }
         }
     }
-    assert!(named.iter().any(|(path, _)| path.ends_with("src/serve/waiting.rs")), "a message names a page");
+    assert!(named.iter().any(|(path, _)| path.ends_with("operations/disk_job.rs")), "a message names a page");
     named.retain(|(_, target)| {
         let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
         !exists(&root().join(file), anchor)

@@ -112,6 +112,7 @@ const NODES: &[Field] = &[
     field("set", "memory-ratio").form("PERCENT").help("how much of its memory may be allocated, such as 150%"),
     field("set", "cpu-ratio").form("PERCENT").help("how much of its CPUs may be allocated, such as 400%"),
     field("set", "disk-ratio").form("PERCENT").help("how much of its disk space may be allocated"),
+    field("undrain", "return").form("yes|no").help("whether the VMs of its last drain migrate back"),
     field("trace", "level").form("FILTER").help("such as info, debug or blixard::fs=debug").required(),
     field("extend-lease", "for").form("DURATION").help("at most 10m; the default is 2m"),
     field("recover", "vms").form("VM,...").help("the VMs to recover; by default, all that the node strands"),

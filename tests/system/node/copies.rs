@@ -35,6 +35,8 @@ const STEPS: &[(&str, Outcome)] = &[
     ("forget-share path=/app", Outcome::Done),
     ("undo-recovery", Outcome::Refused),
     ("update", Outcome::Done),
+    ("rollback", Outcome::Done),
+    ("update", Outcome::Done),
     ("update", Outcome::Done),
     ("clone snapshot=old name=child", Outcome::Done),
     ("clone snapshot=old name=child with-image=yes", Outcome::Done),

@@ -172,16 +172,19 @@ fn a_truncation_keeps_the_routes_and_says_so() {
 notices() { grep -c "keeps its contents; to remove them, use 'echo > jobs/routes'" err || true; }
 # A connection's first error hides those of others.
 fails tee ctl <<< mistake; expected=$(notices)
-: > jobs/routes; echo '-> queue=a' > jobs/routes; touch jobs/routes; : >> jobs/routes
+: > jobs/routes; echo '-> queue=a' > jobs/routes
 for truncate in ': > jobs/routes' 'cp /dev/null jobs/routes' 'truncate -s 0 jobs/routes'; do
     eval "$truncate"
     expected=$((expected + 1))
     until_true 'test $(notices) -ge $expected'
     same "$(cat jobs/routes)" '-> queue=a'
 done
+# These come after the truncations, which would also count for an open whose close is still on its way.
+expected=$(notices); touch jobs/routes; : >> jobs/routes
+same "$(cat jobs/routes)" '-> queue=a'
+same $(notices) $expected
 echo > jobs/routes
 fails grep queue jobs/routes
-same $(notices) $expected
 "#,
     );
 }

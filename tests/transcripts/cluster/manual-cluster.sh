@@ -43,7 +43,7 @@ labels rack:3,ssd
 memory-ratio 150%
 cpu-ratio 400%
 $ follow cluster/clusters.md#drain-a-node-for-maintenance; value nodes/beta vms; value vms/web state
-0
+1
 running
 $ blixard new vms name=db image=tiny memory=64M >/dev/null
 $ follow cluster/clusters.md#keep-vms-running-when-a-node-fails; grep -o ha=restart vms/db/spec
@@ -56,6 +56,11 @@ $ follow cluster/clusters.md#remove-a-node; eventually test ! -e nodes/beta/stat
 $ eventually grep '^blixard: this node has been removed' $SCRATCH/beta/trace; lab kill beta
 $ here="$addresses; s|^blixard cluster invite|token=\$(BLIXARD='$BLIXARD' &)|; s/TOKEN/\$token/"
 $ on_beta follow cluster/clusters.md#add-a-node; lab start beta; eventually has . raft-voters 3
+
+# It has joined with the first commands of that block, and now takes the place of gamma.
+$ here='/invite\|join/d; s/beta/gamma/'; follow cluster/replace-a-host.md#replace-a-host-that-still-works 1
+$ eventually test ! -e nodes/gamma/status; lab kill gamma; rm -r $SCRATCH/gamma/data; cd $SCRATCH/alpha/n
+$ lab start gamma --name gamma --join $(blixard cluster invite) --advertise 10.98.0.3; eventually has . raft-voters 3
 
 $ here=s/NAME/alpha/; follow cluster/operations.md#check-a-host
 $ grep -E '^(ok +config|quorum|name) ' $SCRATCH/output

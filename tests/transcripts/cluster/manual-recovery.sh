@@ -20,11 +20,12 @@ alpha
 1
 $ set_byte volumes/pgdata 3; lab start gamma
 $ for name in db-root-kept pgdata-kept; do eventually has volumes/$name state ready; done
-$ follow backups/recovery.md#undo-a-recovery 1; blixard kill db >/dev/null; value vms/db node; bytes_of volumes/pgdata
+$ has_saves() { [ $(blixard cat backups/nightly/list | grep -c ^db@) -ge $1 ]; }; saved() { eventually has_saves $1; cat vms/db/wait >/dev/null; }
+$ follow backups/recovery.md#undo-a-recovery 1; blixard kill db >/dev/null; saved 2; value vms/db node; bytes_of volumes/pgdata
 gamma
 2
 $ for name in db-root-kept2 pgdata-kept2; do eventually has volumes/$name state ready; done
-$ follow backups/recovery.md#undo-a-recovery 2; cat vms/db/wait; value vms/db node; bytes_of volumes/pgdata
+$ follow backups/recovery.md#undo-a-recovery 2; saved 3; cat vms/db/wait; value vms/db node; bytes_of volumes/pgdata
 stopped
 alpha
 3
@@ -41,7 +42,16 @@ ha=restore max-loss=5m restore-after=10m
 $ blixard set db ha=stay; blixard kill db >/dev/null; ctl db start; qemu=$(value vms/db pid); lab kill beta; lab stop alpha
 $ here='/^systemctl/d; s/force-quorum/& --yes/'; follow cluster/replace-a-host.md#go-on-without-a-majority; lab start alpha; value . voters; has vms/db pid $qemu
 1
-$ eventually has nodes/beta state lost; blixard node forget beta 2>/dev/null
+$ eventually has nodes/beta state lost; follow cluster/replace-a-host.md#replace-a-dead-host 1
+
+# A new cluster is made of its data directory. The page's pgrep finds the guest.
+$ data=$SCRATCH/alpha/data; lab stop alpha
+$ here="s|/var/lib/blixard|$data|g; s/NAME/alpha/; s/HOST/10.98.0.1/; s/# lists .*/\&\& kill $qemu/"
+$ follow backups/recovery.md#a-lost-majority; grep -c "^$qemu " $SCRATCH/output
+1
+$ mv $data.old/{blobs,vms,volumes} $data; lab start alpha; value . voters; blixard start db
+1
+db running
 $ blixard kill db >/dev/null; bytes_of volumes/pgdata
 3
 $ blixard plan delete nightly; clean_up

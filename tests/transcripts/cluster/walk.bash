@@ -93,7 +93,8 @@ update_and_roll_back() {
 fail_update_and_go_back() {
     has vms/g state running || { blixard rollback g; return; }
     if [ "$image" != container ]; then
-        ! blixard rollback g && blixard restart g
+        if blixard rollback g; then return 1; fi
+        blixard restart g
         return
     fi
     eventually has vms/g service running

@@ -1,7 +1,7 @@
 //! Remembers which manifest this platform has in the image indexes that were last downloaded.
 //!
-//! A HEAD request gives the digest of a tag's index, while an image records that of its manifest. An index never changes
-//! under its digest, so nothing here goes stale.
+//! A HEAD request gives the digest of a tag's index, while an image records that of its manifest. An index never
+//! changes under its digest, so nothing here goes stale.
 
 use blixard_util::{atomic_file, blocking};
 use std::path::{Path, PathBuf};

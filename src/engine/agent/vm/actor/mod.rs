@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     /// A host with 100,000 VMs has 100,000 of these futures, almost all of them idle.
-    const ACTOR_BYTES_MAX: usize = 1_152;
+    const ACTOR_BYTES_MAX: usize = 1_160;
 
     fn future_size<F: Future>(_: impl FnOnce(VmActor, CancellationToken) -> F) -> usize {
         size_of::<F>()

@@ -220,7 +220,9 @@ fn an_empty_value_removes_every_optional_attribute() {
         let is_off = name == "tree" && new.tree == Some(TreeAccess::None);
         assert!(is_off || !TABLE.names_set_in(&new).any(|kept| kept == name), "{name}");
     }
-    assert_eq!(refused.join(" "), "image cpus memory disk restart grace ha place priority firmware hardware mac");
+    // `ssh-key="$(cat MISSING)"` must not lock the user out, so that one takes the word `none`.
+    let expected = "image cpus memory disk restart grace ha place priority firmware ssh-key hardware mac";
+    assert_eq!(refused.join(" "), expected);
 }
 
 #[test]
