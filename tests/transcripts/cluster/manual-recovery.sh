@@ -55,4 +55,3 @@ db running
 $ blixard kill db >/dev/null; bytes_of volumes/pgdata
 3
 $ blixard plan delete nightly; clean_up
-blixard: warning: no plan saves db any longer...
