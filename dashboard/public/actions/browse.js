@@ -128,7 +128,9 @@ function BrowseDialog({ version, title, vm }) {
     if ((found.mode & TYPE_BITS) === DIRECTORY) return list(found.name);
     const isSmall = found.size <= TEXT_BYTES_MAX;
     const text = isSmall ? await textOf(await postForBlob("dump", line("read", path), requests.signal)) : undefined;
-    if (text === undefined) throw new Error(`Only text of up to ${bytes(TEXT_BYTES_MAX)} is shown; download this file.`);
+    if (text === undefined) {
+      throw new Error(`Only text of up to ${bytes(TEXT_BYTES_MAX)} is shown; download this file.`);
+    }
     setPlace({ path, text });
     if (found.warning) throw new Error(found.warning);
   });
@@ -191,7 +193,8 @@ function BrowseDialog({ version, title, vm }) {
         el(".row",
           // Enter in the filter presses a form's first button.
           el("button", { hidden: true }),
-          shown && el("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, onInput }),
+          shown &&
+            el("input", { type: "search", "aria-label": "Filter", placeholder: "Filter", value: filter, onInput }),
           shown && actions(place.path, " this folder"),
           place.text !== undefined && actions(place.path, " this file"),
         ),
