@@ -58,6 +58,15 @@ if buildah --version | grep -qE 'version 1\.[23][0-9]\.' && grep -qiE '^ *ARG ' 
     set -- --no-cache "$@"
 fi
 
+# Buildah opens the file of a RUN --mount=type=bind for writing, which the read-only context refuses. So it gets an
+# overlay, which goes with this build's mount namespace. The next build that is alone removes its directories.
+if grep -q -e --mount= "$dockerfile"; then
+    overlay=$(mktemp -d $TMPDIR/context.XXXXXX)
+    mkdir "$overlay/upper" "$overlay/work" "$overlay/root"
+    /.blixard/mount -t overlay -o "lowerdir=$PWD,upperdir=$overlay/upper,workdir=$overlay/work" overlay "$overlay/root"
+    cd "$overlay/root"
+fi
+
 # Only Docker's format has HEALTHCHECK. The VM isolates the steps, so they need no container runtime.
 buildah build --layers --force-rm --format docker --isolation chroot --authfile "$work/auth.json" \
     --iidfile "$work/id" --tag "$name" --file "$dockerfile" "$@" . </dev/null
