@@ -18,6 +18,7 @@ $ close() { here 'echo >>hello.c'; "${client[@]}" -t $1 -e 'EDITOR=touch src/edi
 $ work() { { begin; watch $1; build $1; commit $1; store $1; close $1; } 2>&1 | xargs -d '\n'; }
 
 $ $REPOSITORY/tests/fixtures/make-container 'ln -s usr/lib usr/lib64 .' '"Cmd": ["sleep", "1d"]' | blixard image import box - >/dev/null
+blixard: warning: every operator can boot...
 $ blixard launch box dev memory=384M pid1=yes node=beta users=ann >/dev/null; blixard share /usr dev:/usr --read-only >/dev/null 2>&1 & eventually guest dev 'test -e /usr/bin/gcc'
 $ work dev; kill $!; wait $!
 first second delete wal ok 100 two one zero
@@ -27,6 +28,7 @@ $ env -C $app blixard cpu -n --root . --image box name=orphan memory=128M -- sh 
 $ { kill -KILL $!; wait $! || true; } 2>/dev/null
 
 $ blixard image import debian $BLIXARD_CLOUD_IMAGE >/dev/null; blixard launch debian web memory=512M tree=children node=beta users=ann >/dev/null 2>&1
+blixard: warning: every operator can boot...
 $ guest web 'cd /n/blixard; echo snapshot name=here memory=yes >self/ctl; cat self/wait; grep -q "^parent " self/status || echo fork=self/here name=web-a >vms/new; cat vms/web-a/ready'
 running
 ready
