@@ -223,13 +223,13 @@ fn mounted_dump() {
     let nodes = lab::cluster_with_hypervisor("qemu", &lab, 1);
     let run = |script: &str| shell(&lab, &nodes[0], script);
     let container = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/make-container");
-    let fill =
-        "for dir in $(seq 20); do mkdir -p /data/$dir; head -c 150k /dev/urandom | split -b 3k - /data/$dir/; done";
+    let fill = "for dir in $(seq 20); do mkdir -p /data/$dir
+        for file in $(seq 50); do head -c 3072 /dev/urandom >/data/$dir/$file; done; done";
     // The first job and the first reader have their templates made.
     run(&format!(
         r#"{container} true '"Cmd": ["sleep", "1d"]' | $B image import box -; $B launch box web memory=256M
         $B exec -n web -- sh -ec '{fill}'; $B snapshot create web first
-        $B run true image=tiny --follow; $B cp web/first:/data/1/aa warm; sleep 20"#
+        $B run true image=tiny --follow; $B cp web/first:/data/1/1 warm; sleep 20"#
     ));
     let time = |script: &str| {
         let start = Instant::now();
@@ -241,7 +241,7 @@ fn mounted_dump() {
         run("rm -rf copy; for old in $($B snapshot list web | awk 'NR > 1 { print $1 }'); do $B snapshot delete web $old; done
             for n in 0 1 2 3 4 5; do $B snapshot create web s$n; done");
         let job = time("$B run true image=tiny --follow");
-        let first = time("$B cp web/s0:/data/1/aa first");
+        let first = time("$B cp web/s0:/data/1/1 first");
         let copy = time("$B cp -r web/s0:/data copy");
         let mount = lab.dir().join("dump");
         let mut dump = nodes[0].command_of(Path::new(env!("CARGO_BIN_EXE_blixard")), &["dump", "web"]);
@@ -250,7 +250,7 @@ fn mounted_dump() {
         // A mount exists only in its command's mount namespace.
         let root = format!("/proc/{}/root{}/snapshots", dump.id(), mount.display());
         let [search, again] = [(); 2].map(|()| time(&format!("[ $(grep -rc needle {root}/s0/data | wc -l) = 1000 ]")));
-        let versions = time(&format!("[ $(cat {root}/s[1-5]/data/1/aa | wc -c) = 15360 ]"));
+        let versions = time(&format!("[ $(cat {root}/s[1-5]/data/1/1 | wc -c) = 15360 ]"));
         run(&format!("kill {}", dump.id()));
         dump.wait().unwrap();
         [job, first, copy, search, again, versions]
