@@ -122,9 +122,9 @@ impl ForcedQuorum {
             );
         }
         text + &format!(
-            "The log here ends at entry {} of {}. Whatever they have committed later is lost, such as new VMs, \
+            "The log here ends at entry {} of {}. Whatever was committed later is lost, such as new VMs, \
              OpenTofu states, and revocations of certificates and tokens.\n\
-             If one of them is only cut off, its VMs go on running there, and run twice once you recover them.\n",
+             If a dropped voter is only cut off, its VMs go on running there, and run twice once you recover them.\n",
             state.seq(),
             rfc3339(state.now().millis())
         )

@@ -131,11 +131,11 @@ async fn run(
     signals: &mut ShutdownSignals,
 ) -> Result<(), ServeError> {
     disk_reserve::attach(&config.data_dir);
-    // Only a member with peers waits for free space: a worker has no local log, and a single node refuses writes when
-    // space is low.
     let known = Member::read(&config.data_dir);
     let has_log_and_peers = known.as_ref().is_ok_and(|member| !member.worker && !member.peers.is_empty());
     let is_rejoining = known.is_ok_and(|member| rejoin::is_needed(&config.data_dir, &member));
+    // Only a member with peers waits for free space: a worker has no local log, and a single node refuses writes when
+    // space is low.
     if has_log_and_peers {
         tokio::select! {
             () = disk_space::wait_for_space(&config.data_dir) => {}
