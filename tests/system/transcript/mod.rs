@@ -34,6 +34,9 @@ const MARKER: &str = "--8<--";
 const NO_TRAP: &str = "unknown";
 /// Unlike `!`, a function triggers the ERR trap. 127 means that the command was not found.
 const FAILS: &str = r#"fails() { if "$@"; then echo "did not fail: $*"; return 1; else [ $? != 127 ]; fi; }"#;
+/// script(1) runs its command with this shell. Only bash would make a lone command the leader of its process group,
+/// which Blixard takes for a person's, so the result must not depend on who runs the tests.
+const SHELL: &str = "export SHELL=/bin/sh";
 
 /// Parses a transcript file under tests/transcripts.
 pub fn load_steps(name: &str) -> Vec<Step> {
@@ -70,7 +73,7 @@ fn parse_statuses(list: &str) -> Vec<u8> {
 /// Joins all commands into one script, with a marker after each.
 pub fn to_script(steps: &[Step]) -> String {
     let trap = r#"trap '_failed="$_failed $?"' ERR"#;
-    let mut script = format!("{FAILS}\nif ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
+    let mut script = format!("{SHELL}\n{FAILS}\nif ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
     for step in steps {
         script += &format!("{}\necho \"{MARKER} $?:$_failed${{_no_trap-}}\"; _failed=\n", step.command);
     }
