@@ -45,4 +45,15 @@ $ kill -KILL $(<$home/pid); blixard kill web >/dev/null; blixard start web >/dev
 $ eventually grep '^error its service waits' vms/web/status
 
 $ follow vms/cpu.md#stop-waiting-for-a-share; eventually has vms/web service running
+
+# Busybox serves the page in the place of nginx. SIGTERM stands in for Ctrl-C.
+$ root=/usr/share/nginx/html; config='"Cmd": ["busybox", "httpd", "-f", "-h", "'$root'"]'
+$ $REPOSITORY/tests/fixtures/make-container "mkdir -p .$root" "$config" | blixard image import nginx -
+ready
+$ here='/docker:/d; s/nginx site/& memory=160M/; s/^blixard launch.*/& \& echo $! >pid/'
+$ follow vms/cpu.md#run-a-service-from-your-directory; eventually grep 'Ctrl-C stops site' $SCRATCH/output
+$ serves() { curl -sm 2 --noproxy '*' http://localhost:8080/ | grep -x $1; }; eventually serves Hello
+$ echo edited >$home/html/index.html; eventually serves edited
+$ kill $(<$home/pid); eventually grep 'blixard start site' $SCRATCH/output; value vms/site state
+stopped
 $ clean_up
