@@ -17,8 +17,9 @@ const REPLACEMENTS: [(&str, &str); 3] = [
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
-    // Every seed carries a copy of the agent, and its symbols would make it many times larger.
-    link_agent_with("-s");
+    // Every seed carries a copy of the agent, and its symbols would make it many times larger. A plain `-s` would lose
+    // to the `--strip-debug` that rustc passes.
+    link_agent_with("-Wl,--strip-all");
     let is_static = setting("CARGO_CFG_TARGET_FEATURE").split(',').any(|feature| feature == "crt-static");
     if is_static || setting("CARGO_CFG_TARGET_ENV") != "gnu" {
         return Ok(());
