@@ -142,15 +142,15 @@ need_rust() {
 
 # build dev|test|release: builds blixard and blixard-guest, and prints their directory.
 build() {
-    local profile=$1 directory minutes="6 to 12"
+    local profile=$1 directory
     case $profile in
         # Apart from those of the tests, because a running node starts its helpers from its own file.
         dev) directory=$TARGET/run/debug ;;
         test) directory=$TARGET/debug ;;
-        release) directory=$TARGET/release minutes=20 ;;
+        release) directory=$TARGET/release ;;
         *) die "invalid BLIXARD_PROFILE '$profile': expected dev, test or release" ;;
     esac
-    [ -e "$directory/blixard" ] || log "the first build takes about $minutes minutes on two cores, and less on more"
+    [ -e "$directory/blixard" ] || log "the first build takes several minutes"
     log "building blixard ($profile)"
     CARGO_BUILD_BUILD_DIR=$TARGET cargo build --locked --profile "$profile" --bins --target-dir "${directory%/*}" >&2 ||
         die "the build failed: see above"

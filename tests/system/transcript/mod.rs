@@ -73,7 +73,8 @@ fn parse_statuses(list: &str) -> Vec<u8> {
 /// Joins all commands into one script, with a marker after each.
 pub fn to_script(steps: &[Step]) -> String {
     let trap = r#"trap '_failed="$_failed $?"' ERR"#;
-    let mut script = format!("{SHELL}\n{FAILS}\nif ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
+    let mut script =
+        format!("{SHELL}\n{FAILS}\nif ({trap}) 2>/dev/null; then {trap}; else _no_trap={NO_TRAP}; fi; _failed=\n");
     for step in steps {
         script += &format!("{}\necho \"{MARKER} $?:$_failed${{_no_trap-}}\"; _failed=\n", step.command);
     }
