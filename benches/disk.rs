@@ -4,10 +4,9 @@
 #[path = "peers/mod.rs"]
 mod peers;
 
-use peers::Node;
 use peers::guest::{Qemu, start_vm};
+use peers::{Node, summary};
 
-const ROUNDS: usize = 11;
 const DISK_SIZE: &str = "512M";
 /// Proxmox's default controller is virtio-scsi. `tiny` has only the driver for its other choice, virtio-blk.
 const PROXMOX_DRIVE: &str = "-object iothread,id=io -device virtio-blk-pci,drive=disk,iothread=io \
@@ -24,17 +23,21 @@ fn main() {
     for guest in &mut guests {
         assert_eq!(guest.request(FILL), 0.0, "the guest did not fill its disk");
     }
-    println!("requests per second, median of {ROUNDS} (target: a ratio of at least 0.95)");
+    let count = if summary::is_running() { 3 } else { 11 };
+    println!("requests per second, median of {count} (target: a ratio of at least 0.95)");
     println!("  {:<24} {:>8} {:>10} {:>6}", "load, KiB, queue depth", "blixard", "plain QEMU", "ratio");
     for load in LOADS {
         // Interleaved, so that a change of the host's load affects both alike.
         let round = |_| guests.each_mut().map(|guest| guest.request(&format!("/disk-load {load}")));
-        let mut rounds: Vec<[f64; 2]> = (0..ROUNDS).map(round).collect();
+        let mut rounds: Vec<[f64; 2]> = (0..count).map(round).collect();
         let [ours, theirs] = [0, 1].map(|column| {
             rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
-            rounds[ROUNDS / 2][column]
+            rounds[count / 2][column]
         });
         println!("  {load:<24} {ours:>8.0} {theirs:>10.0} {:>6.2}", ours / theirs);
+        let [order, direction, kib, _depth] = Vec::from_iter(load.split(' '))[..] else { panic!("{load}") };
+        let work = format!("a guest's {order} {direction}s of {kib} KiB");
+        summary::row(&work, ours, "/s", "QEMU with Proxmox's settings", theirs);
     }
     node.write("vms/web/ctl", "kill\n");
     node.read("vms/web/wait");

@@ -9,9 +9,9 @@ use blixard::engine::hypervisor::Hypervisor;
 use blixard::engine::hypervisor::qemu::{JobVmSpec, Qemu, Template, resume_job_vm, save_job_vm};
 use blixard::guest::client::GuestClient;
 use jiff::Timestamp;
-use peers::Node;
 use peers::qemu::{Machine, run};
 use peers::steps::{Steps, median};
+use peers::{Node, summary};
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
@@ -174,6 +174,9 @@ async fn forks() {
     row("plain QEMU, the same devices and an identity", with_identity, " (target: at most 1.3)");
     steps.print("command");
     println!("private memory: {fork_mib:.0} MiB per fork (target: under 50), {boot_mib:.0} MiB after a boot");
+    summary::row("a fork, to a finished command", fork, "ms", "a boot", boot);
+    summary::row("a fork, to a finished command", fork, "ms", "QEMU with the same devices", with_identity);
+    summary::row("the private memory of a fork", fork_mib, "MiB", "after a boot", boot_mib);
 }
 
 /// The time includes making the template.
@@ -197,7 +200,7 @@ fn jobs_seconds(templates: u8) -> f64 {
 #[tokio::main]
 async fn main() {
     forks().await;
-    if std::env::args().any(|argument| argument == "--no-jobs") {
+    if summary::is_running() || std::env::args().any(|argument| argument == "--no-jobs") {
         return;
     }
     let [with, without] = [1, 0].map(jobs_seconds);

@@ -4,6 +4,8 @@
 //! of its own, one listener stands in for all guests. On loopback the client also pays for the server's handshake.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
+#[path = "peers/summary.rs"]
+mod summary;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
@@ -118,8 +120,10 @@ fn main() {
     daemon.write_to_all(vms, "set check=tcp:80 check-every=10s check-rise=1");
     daemon.wait_until_all(vms, " healthy ");
     let (checking, rate) = daemon.measure(period);
+    let bare = bare_connections(vms) / 10.0 * 100.0;
+    summary::row("CPU time with a TCP check of each VM every 10 s", checking, "% of a core", "bare connections", bare);
     println!("{vms} simulated VMs, each with a TCP check every 10 s");
-    println!("{:<44} {:>6.1} % of a core", "bare connect and close", bare_connections(vms) / 10.0 * 100.0);
+    println!("{:<44} {bare:>6.1} % of a core", "bare connect and close");
     println!("{:<44} {idle:>6.1} % of a core", "the daemon without checks");
     println!("{:<44} {checking:>6.1} % of a core (target: 10)", format!("the daemon with {rate:.0} checks a second"));
 }

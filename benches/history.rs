@@ -6,6 +6,8 @@
 
 #[path = "jobs/daemon.rs"]
 mod daemon;
+#[path = "peers/summary.rs"]
+mod summary;
 
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
@@ -105,7 +107,9 @@ async fn many_jobs(count: usize) {
         assert_eq!(counts.sum::<usize>(), count, "{rows}");
         seconds
     };
-    println!("{:<44} {:>5.2} s (target: 1)", "a sum per user", median((0..QUERY_ROUNDS).map(timed_sum).collect()));
+    let seconds = median((0..QUERY_ROUNDS).map(timed_sum).collect());
+    println!("{:<44} {seconds:>5.2} s (target: 1)", "a sum per user");
+    summary::row_without_peer(&format!("a sum per user over {} thousand ended jobs", count / 1_000), seconds, "s");
     show_memory(&daemon, "with them, and their simulated attempts");
     let Daemon { process, dir } = daemon;
     drop(process);
@@ -162,6 +166,7 @@ async fn rates(seconds: f64) {
         }
         let (with, without) = (median(with), median(without));
         println!("{label:<36} {with:>8.0} {without:>8.0} {:>6.2} {:>7}", with / without, "0.85");
+        summary::row(&format!("{label} with history, 64 clients"), with, "/s", "without history", without);
     }
 }
 
@@ -170,10 +175,14 @@ async fn main() {
     let only = argument("--only");
     let is_selected = |word: &str| only.as_deref().is_none_or(|only| only == word);
     if is_selected("rates") {
-        rates(argument("--seconds").map_or(3.0, |text| text.parse().unwrap())).await;
+        rates(
+            argument("--seconds").map_or(if summary::is_running() { 1.0 } else { 3.0 }, |text| text.parse().unwrap()),
+        )
+        .await;
     }
     if is_selected("jobs") {
-        let count = std::env::var("BLIXARD_BENCH_JOBS").map_or(1_000_000, |text| text.parse::<usize>().unwrap());
+        let usual_count = if summary::is_running() { 200_000 } else { 1_000_000 };
+        let count = std::env::var("BLIXARD_BENCH_JOBS").map_or(usual_count, |text| text.parse::<usize>().unwrap());
         many_jobs(count.next_multiple_of(JOBS_PER_WRITE)).await;
     }
 }

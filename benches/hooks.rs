@@ -3,6 +3,9 @@
 //! `cargo bench --bench hooks [-- --events 20000] [--rounds 3]`, as root. The receiver is a thread of this process.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+#[path = "peers/summary.rs"]
+mod summary;
+
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -130,4 +133,5 @@ fn main() {
     println!("{count} messages on one connection over loopback, median of {rounds}");
     println!("{:<44} {bare:>8.0} /s", "a bare HTTP client (reqwest)");
     println!("{:<44} {hook:>8.0} /s  {:.2} x (target: 0.5)", "a hook (signed, with a durable cursor)", hook / bare);
+    summary::row("signed webhook deliveries on one connection", hook, "/s", "a bare HTTP client", bare);
 }

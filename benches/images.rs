@@ -4,6 +4,9 @@
 //! `cargo bench --bench images [-- --size 4G] [--rounds 3]`, as root. It needs twice the size in free space.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+#[path = "peers/summary.rs"]
+mod summary;
+
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
@@ -77,7 +80,8 @@ fn median(mut values: Vec<f64>) -> f64 {
 }
 
 fn main() {
-    let size = option("--size").unwrap_or_else(|| "4G".to_owned());
+    let usual_size = if summary::is_running() { "1G" } else { "4G" };
+    let size = option("--size").unwrap_or_else(|| usual_size.to_owned());
     let rounds: usize = option("--rounds").map_or(3, |rounds| rounds.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
     write_image(&directory.path().join("image"), blixard::text::size::parse(&size).unwrap());
@@ -100,6 +104,7 @@ fn main() {
     println!("a raw image of {size}, median of {rounds}");
     println!("{:<44} {copy:>8.2} s", "cp plus sha256sum (not synced)");
     println!("{:<44} {import:>8.2} s  {:.2} x (target: 1.2)", "blixard image import (synced)", import / copy);
+    summary::row(&format!("the import of a raw image of {size}"), import, "s", "`cp` and `sha256sum`", copy);
     let extra_mib = daemon.memory_mib("VmHWM:") - idle_mib;
     println!("{:<44} {extra_mib:>8.1} MiB (target: 64)", "peak extra memory of the daemon");
 }

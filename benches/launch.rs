@@ -7,9 +7,9 @@
 mod peers;
 
 use jiff::Timestamp;
-use peers::Node;
 use peers::qemu::Machine;
 use peers::steps::{Steps, median};
+use peers::{Node, summary};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -112,8 +112,7 @@ impl Peers {
         time
     }
 
-    /// None if libvirt is missing or cannot start the domain.
-    fn libvirt_ms(&self) -> Option<f64> {
+    fn libvirt_ms(&self) -> f64 {
         let (log, definition) = (self.fresh_log(), self.file("domain.xml"));
         let domain = format!(
             "<domain type='{}'><name>blixard-launch</name><memory unit='MiB'>128</memory><vcpu>1</vcpu>\
@@ -132,10 +131,10 @@ impl Peers {
             command
         };
         let start = Instant::now();
-        virsh("create").arg(definition).status().ok().filter(|status| status.success())?;
+        run(virsh("create").arg(definition));
         let time = first_output_ms(start, &log);
         run(virsh("destroy").arg("blixard-launch"));
-        Some(time)
+        time
     }
 }
 
@@ -151,7 +150,7 @@ fn launch_times(node: &Node, peers: &Peers) {
         few.push(peers.qemu_ms());
         std::thread::sleep(SETTLE_TIME);
         same.push(same_devices_ms(&machine));
-        libvirt.extend(peers.libvirt_ms());
+        libvirt.push(peers.libvirt_ms());
     }
     let ours = median(ours);
     let row =
@@ -159,11 +158,11 @@ fn launch_times(node: &Node, peers: &Peers) {
     println!("launch to the firmware's first output, median of {ROUNDS}");
     println!("  {:<30} {ours:>6.0} ms", "blixard");
     row("plain QEMU, few devices", median(few), "");
-    row("plain QEMU, the same devices", median(same), " (target: at most 1.3)");
-    if libvirt.len() == ROUNDS {
-        row("virsh create", median(libvirt), " (target: below 1)");
-    } else {
-        println!("  (libvirt is missing, or did not start the domain)");
+    let (same, libvirt) = (median(same), median(libvirt));
+    row("plain QEMU, the same devices", same, " (target: at most 1.3)");
+    row("virsh create", libvirt, " (target: below 1)");
+    for (peer, peer_ms) in [("QEMU with the same devices", same), ("`virsh create`", libvirt)] {
+        summary::row("a launch, to the firmware's first output", ours, "ms", peer, peer_ms);
     }
     steps.print("firmware's first output");
 }
@@ -174,14 +173,18 @@ fn disk_space(node: &Node) {
         usage.lines().map(|line| line.split('\t').next().unwrap().parse::<f64>().unwrap()).sum()
     };
     let before = used_kib();
-    let row = |when: &str| println!("  {when:<14} {:>8.2} MiB", (used_kib() - before) / 1024.0 / VMS as f64);
+    let row = |when: &str| {
+        let mib = (used_kib() - before) / 1024.0 / VMS as f64;
+        println!("  {when:<14} {mib:>8.2} MiB");
+        mib
+    };
     println!("disk space per VM, {VMS} VMs of one image (target: under 2 MiB before they boot)");
     let ids = node.new_vms(&SPEC.repeat(VMS));
     row("created");
     ids.iter().for_each(|id| ctl(node, *id, "start\npause", "paused"));
-    row("started");
+    summary::row_without_peer("the disk space of a started VM", row("started"), "MiB");
     ids.iter().for_each(|id| ctl(node, *id, "kill", "stopped"));
-    row("stopped");
+    summary::row_without_peer("the disk space of a stopped VM", row("stopped"), "MiB");
 }
 
 fn main() {

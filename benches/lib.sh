@@ -36,6 +36,14 @@ seconds() {
     awk "BEGIN { printf \"%.2f\n\", $EPOCHREALTIME - $start }"
 }
 
+is_summary() { [ -n "${BLIXARD_BENCH_ROWS-}" ]; }
+
+# row WORK FIGURE UNIT [PEER FIGURE]: prints a result, and records it for a summary.
+row() {
+    echo "$1: $2 $3${4+; $4: $5 $3}"
+    if is_summary; then printf '%s\t%s\t%s\t%s\t%s\n' "$1" "$2" "$3" "${4-}" "${5-}" >>"$BLIXARD_BENCH_ROWS"; fi
+}
+
 median() { for _ in 1 2 3; do "$@"; done | sort -n | sed -n 2p; }
 
 start_node() {
@@ -54,8 +62,5 @@ certificate() {
         -keyout "$work/server.key" -out "$work/server.pem" 2>/dev/null
 }
 
-# Prints the requests per second and the 99th percentile in wrk's output, and any errors.
-summarize_wrk() {
-    awk '$1 == "99%" { p99 = $2 } /^Requests/ { rate = $2 } /Non-2xx|errors/ { errors = errors $0 }
-        END { printf "%d/s, p99 %s%s\n", rate, p99, errors }'
-}
+# Prints the requests per second in wrk's output. Errors go to standard error.
+rate_of_wrk() { awk '/^Requests/ { print int($2) } /Non-2xx|errors/ { print >"/dev/stderr" }'; }

@@ -9,15 +9,16 @@
 mod peers;
 
 use jiff::Timestamp;
-use peers::Node;
 use peers::qemu::{Machine, Qemu, run};
 use peers::steps::{Steps, median};
+use peers::{Node, summary};
 use std::fs::File;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 const ROUNDS: usize = 5;
 const USED_MIB: [u64; 2] = [128, 1024];
+const SUMMARY_USED_MIB: u64 = 512;
 /// The guests have this much memory besides.
 const SPARE_MIB: u64 = 256;
 const INCOMING: [&str; 3] = ["-S", "-incoming", "defer"];
@@ -124,6 +125,7 @@ fn report(title: &str, rounds: &[[f64; 3]]) {
     println!("  blixard                        {ours:>6.0} ms");
     println!("  plain QEMU, no devices         {without:>6.0} ms   ratio {:.2}", ours / without);
     println!("  plain QEMU, the same devices   {same:>6.0} ms   ratio {:.2} (target: at most 1.3)", ours / same);
+    summary::row(&format!("a {title}"), ours, "ms", "QEMU with the same devices", same);
 }
 
 async fn measure(node: &Node, used_mib: u64) {
@@ -153,7 +155,8 @@ async fn measure(node: &Node, used_mib: u64) {
 async fn main() {
     let chosen = Vec::from_iter(std::env::args().filter_map(|argument| argument.parse().ok()));
     let node = Node::start_with_steps();
-    for used_mib in if chosen.is_empty() { &USED_MIB[..] } else { &chosen[..] } {
+    let usual: &[u64] = if summary::is_running() { &[SUMMARY_USED_MIB] } else { &USED_MIB };
+    for used_mib in if chosen.is_empty() { usual } else { &chosen } {
         measure(&node, *used_mib).await;
     }
 }

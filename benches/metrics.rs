@@ -5,7 +5,7 @@
 
 mod peers;
 
-use peers::Node;
+use peers::{Node, summary};
 use std::time::Instant;
 
 const VMS: usize = 10_000;
@@ -24,10 +24,12 @@ fn measure(read: impl Fn() -> String) -> (f64, f64) {
     (times[ROUNDS / 2], times[ROUNDS - 1])
 }
 
-fn report(name: &str, read: impl Fn() -> String) {
+/// Returns the median.
+fn report(name: &str, read: impl Fn() -> String) -> f64 {
     let (text, (median, longest)) = (read(), measure(&read));
     let series = text.lines().filter(|line| !line.starts_with('#')).count();
     println!("{name:<36} {median:>7.1} ms (longest {longest:.1} ms), {series} series, {} KiB", text.len() / 1024);
+    median
 }
 
 fn main() {
@@ -35,7 +37,8 @@ fn main() {
     report("scrape of an idle node", || node.read("metrics"));
     node.start_vms(VMS);
     assert_eq!(node.read("metrics").lines().filter(|line| line.starts_with("blixard_vm_info{")).count(), VMS);
-    report("scrape with 10,000 VMs, over FUSE", || node.read("metrics"));
+    let scrape_ms = report("scrape with 10,000 VMs, over FUSE", || node.read("metrics"));
+    summary::row_without_peer("a scrape of `metrics`", scrape_ms, "ms");
     println!("target: under {TARGET_MS} ms");
     // It counts the risks of all VMs.
     println!("{:<36} {:>7.2} ms", "the cluster's status", measure(|| node.read("status")).0);

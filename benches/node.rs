@@ -1,22 +1,25 @@
-//! Benchmark of one node against comparable tools, in the same run: reads over FUSE and 9P against libfuse and diod, VM
-//! start against plain QEMU and libvirt, listing against virsh, and memory use.
+//! Benchmark of one node's tree: reads over FUSE against libfuse, `blixard mount` against the node's own mount, listing
+//! against virsh, and memory use.
 //!
-//! `./bench` installs the other tools and runs this. Use the ratios, not the absolute numbers: the host is shared and
-//! noisy. `./bench node --idle` measures only the memory of an idle node.
+//! `./bench node --idle` measures only the memory of an idle node, and `./bench node --remote` only `blixard mount`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
 mod peers;
 
-use blixard::ninep::client::Client;
-use peers::{Diod, Node};
+use peers::steps::median;
+use peers::{Node, summary};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const SECONDS: f64 = 3.0;
+/// Many short rounds, because the machine's speed drifts.
+const ROUNDS: usize = 7;
+const SECONDS: f64 = 0.4;
+const VIRSH_OPTIONS: [&str; 3] = ["-q", "-c", "qemu:///system"];
+const STATUS: &str = "vms/1/status";
 
 /// The total calls of `act` per second on `threads` threads.
 fn rate(threads: usize, act: impl Fn() + Sync) -> f64 {
@@ -39,12 +42,30 @@ fn rate(threads: usize, act: impl Fn() + Sync) -> f64 {
     counts as f64 / start.elapsed().as_secs_f64()
 }
 
-fn row(label: &str, ours: f64, peer_name: &str, peer: f64, unit: &str) {
-    println!("{label:<44} {ours:>12.1} {unit:<6} {peer_name:<22} {peer:>12.1}   ratio {:.2}", ours / peer);
+/// Prints a figure that the summary has too.
+fn row(label: &str, ours: f64, unit: &str, peer_name: &str, peer: f64) {
+    println!("{label:<64} {ours:>10.1} {unit:<4} {peer_name:<22} {peer:>10.1}   ratio {:.2}", ours / peer);
+    summary::row(label, ours, unit, peer_name, peer);
+}
+
+fn row_without_peer(label: &str, ours: f64, unit: &str) {
+    print_value(label, ours, unit);
+    summary::row_without_peer(label, ours, unit);
 }
 
 fn print_value(label: &str, ours: f64, unit: &str) {
-    println!("{label:<44} {ours:>12.1} {unit}");
+    println!("{label:<64} {ours:>10.1} {unit}");
+}
+
+/// Compares reads and stats of two files, in alternating rounds.
+fn compare_files(through: &str, ours: &Path, peer_name: &str, theirs: &Path) {
+    for (name, operation) in [("open, read and close", read_file as fn(&Path)), ("`stat`", stat_file)] {
+        for (readers, threads) in [("1 reader", 1), ("4 readers", 4)] {
+            let rounds = [(); ROUNDS].map(|()| [ours, theirs].map(|path| rate(threads, || operation(path))));
+            let [our_rate, their_rate] = [0, 1].map(|column| median(rounds.map(|round| round[column])));
+            row(&format!("{name} of a `status` {through}, {readers}"), our_rate, "/s", peer_name, their_rate);
+        }
+    }
 }
 
 /// A mount of a minimal libfuse program.
@@ -53,12 +74,12 @@ struct Hello {
 }
 
 impl Hello {
-    fn start() -> Option<Hello> {
-        let binary = std::env::var("BLIXARD_BENCH_HELLO").ok()?;
+    fn start() -> Hello {
+        let binary = std::env::var("BLIXARD_BENCH_HELLO").expect("run this through ./bench, which builds the peer");
         let mount = tempfile::tempdir().unwrap();
-        let done =
-            Command::new(binary).arg(mount.path()).args(["-o", "attr_timeout=0,entry_timeout=0"]).status().ok()?;
-        done.success().then_some(Hello { mount })
+        let done = Command::new(binary).arg(mount.path()).args(["-o", "attr_timeout=0,entry_timeout=0"]).status();
+        assert!(done.unwrap().success(), "the libfuse program did not mount");
+        Hello { mount }
     }
 }
 
@@ -74,66 +95,30 @@ fn read_file(path: &Path) {
     assert!(!text.is_empty());
 }
 
-fn fuse_reads(node: &Node) {
-    let Some(hello) = Hello::start() else { return println!("(the libfuse program is missing: ./bench builds it)") };
-    let (ours, theirs) = (node.at("vms/1/status"), hello.mount.path().join("vms/1/status"));
-    for threads in [1, 4] {
-        let peer = rate(threads, || read_file(&theirs));
-        row(
-            &format!("open, read, close of status, FUSE, {threads} readers"),
-            rate(threads, || read_file(&ours)),
-            "libfuse hello",
-            peer,
-            "/s",
-        );
-        let peer = rate(threads, || {
-            std::fs::metadata(&theirs).unwrap();
-        });
-        row(
-            &format!("stat of status, FUSE, {threads} readers"),
-            rate(threads, || {
-                std::fs::metadata(&ours).unwrap();
-            }),
-            "libfuse hello",
-            peer,
-            "/s",
-        );
-    }
+fn stat_file(path: &Path) {
+    assert!(std::fs::metadata(path).unwrap().len() > 0);
 }
 
-/// Measures ctl commands, each in its own write(2) and durable on return. The baseline is a read of a status file.
-/// `./bench commit` measures a bare commit.
+fn fuse_reads(node: &Node) {
+    let hello = Hello::start();
+    compare_files("over FUSE", &node.at(STATUS), "libfuse", &hello.mount.path().join(STATUS));
+}
+
+/// Measures ctl commands, each in its own write(2) and durable on return.
 fn ctl_commits(node: &Node) {
-    const WRITERS: [usize; 2] = [1, 64];
-    let ids = node.new_vms(&"image=tiny memory=64M\n".repeat(WRITERS[1]));
-    for writers in WRITERS {
+    const WRITERS: [(&str, usize); 2] = [("1 writer", 1), ("64 writers", 64)];
+    let ids = node.new_vms(&"image=tiny memory=64M\n".repeat(WRITERS[1].1));
+    for (writers, threads) in WRITERS {
         let next = std::sync::atomic::AtomicUsize::new(0);
-        let commits = rate(writers, || {
+        let write = || {
             // Vary the value, so that every entry changes the state.
             let n = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let id = ids[n % ids.len()];
             node.write(&format!("vms/{id}/ctl"), &format!("set grace={}s\n", 1 + n / ids.len() % 3600));
-        });
-        let peer = rate(writers, || read_file(&node.at("vms/1/status")));
-        row(&format!("open, write, close of a ctl, FUSE, {writers} writers"), commits, "reading a status", peer, "/s");
+        };
+        let commits = median([(); ROUNDS].map(|()| rate(threads, write)));
+        row_without_peer(&format!("a durable write to a `ctl` over FUSE, {writers}"), commits, "/s");
     }
-}
-
-fn ninep_rate(runtime: &tokio::runtime::Runtime, dial: &str, aname: &str, path: &str, concurrency: usize) -> f64 {
-    let dial = dial.parse().unwrap();
-    runtime.block_on(async {
-        let client = Client::connect_to(&dial, aname).await.unwrap();
-        let (start, mut count) = (Instant::now(), 0_u64);
-        while start.elapsed().as_secs_f64() < SECONDS {
-            let reads = (0..concurrency).map(|_| client.read_all(path));
-            count += futures::future::join_all(reads)
-                .await
-                .into_iter()
-                .map(|text| u64::from(!text.unwrap().is_empty()))
-                .sum::<u64>();
-        }
-        count as f64 / start.elapsed().as_secs_f64()
-    })
 }
 
 /// A node's tree through `blixard mount`.
@@ -167,146 +152,15 @@ impl Drop for Remote {
 
 fn remote_reads(node: &Node) {
     let remote = Remote::start(&format!("unix!{}/sock", node.data().display()));
-    let (remote_path, local_path) = (remote.mount.path().join("vms/1/status"), node.at("vms/1/status"));
-    for readers in [1, 4] {
-        let (ours, direct) = (rate(readers, || read_file(&remote_path)), rate(readers, || read_file(&local_path)));
-        row(&format!("the same through blixard mount, {readers} readers"), ours, "direct FUSE mount", direct, "/s");
-        let stat = |path: &Path| rate(readers, || assert!(std::fs::metadata(path).unwrap().len() > 0));
-        row(
-            &format!("stat through blixard mount, {readers} readers"),
-            stat(&remote_path),
-            "direct FUSE mount",
-            stat(&local_path),
-            "/s",
-        );
-    }
+    compare_files("through `blixard mount`", &remote.mount.path().join(STATUS), "the node's mount", &node.at(STATUS));
 }
 
-fn ninep_reads(node: &Node) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let Some(diod) = Diod::start(&[("status", node.read("vms/1/status").len())]) else {
-        return println!("(diod is not installed: ./bench installs it)");
-    };
-    let ours = format!("unix!{}/sock", node.data().display());
-    let theirs = format!("tcp!127.0.0.1!{}", diod.port);
-    for concurrency in [1, 16] {
-        let peer = ninep_rate(&runtime, &theirs, &diod.path, "status", concurrency);
-        let mine = ninep_rate(&runtime, &ours, "", "vms/1/status", concurrency);
-        row(&format!("walk, open, read, clunk of status, 9P, {concurrency} at once"), mine, "diod, tmpfs", peer, "/s");
-    }
-}
-
-/// Waits until a file is not empty. Every contender is polled in the same way, once per millisecond.
-fn wait_for_output(path: &Path) {
-    while std::fs::metadata(path).map_or(0, |m| m.len()) == 0 {
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
-fn median(mut times: Vec<f64>) -> f64 {
-    times.sort_by(f64::total_cmp);
-    times[times.len() / 2]
-}
-
-fn blixard_start(node: &Node, id: u64, generation: u64) -> f64 {
-    let started = Instant::now();
-    node.write(&format!("vms/{id}/ctl"), "start\n");
-    wait_for_output(&node.data().join(format!("vms/{id}/{generation}/console.out")));
-    let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
-    node.write(&format!("vms/{id}/ctl"), "kill\n");
-    assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "stopped");
-    elapsed_ms
-}
-
-/// The QEMU command line of a Blixard VM, with paths instead of descriptors and user networking instead of the tap
-/// device.
-fn plain_arguments(node: &Node, id: u64, dir: &Path) -> Vec<String> {
-    node.write(&format!("vms/{id}/ctl"), "start\n");
-    assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "running");
-    let status = node.read(&format!("vms/{id}/status"));
-    let pid = status.lines().find_map(|l| l.strip_prefix("pid ")).unwrap();
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap();
-    node.write(&format!("vms/{id}/ctl"), "kill\n");
-    assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "stopped");
-    let images = std::env::var("BLIXARD_IMAGES").unwrap();
-    let words = String::from_utf8(line).unwrap();
-    words
-        .trim_end_matches('\0')
-        .split('\0')
-        .skip(1)
-        .map(|word| match word {
-            "/proc/self/fd/3" => format!("{images}/tiny/kernel"),
-            "/proc/self/fd/4" => format!("{images}/tiny/initrd"),
-            word if word.starts_with("tap,") => "user,id=net".to_owned(),
-            word if word.starts_with("pipe,") => format!("file,id=console,path={}/console.log", dir.display()),
-            word if word.starts_with("socket,id=") => {
-                let id = word.split(['=', ',']).nth(2).unwrap();
-                format!("socket,id={id},path={}/{id},server=on,wait=off", dir.display())
-            }
-            word => word.to_owned(),
-        })
-        .collect()
-}
-
-fn plain_start(arguments: &[String], dir: &Path) -> f64 {
-    let log = dir.join("console.log");
-    let _ = std::fs::remove_file(&log);
-    let started = Instant::now();
-    let mut child = Command::new("qemu-system-x86_64").args(arguments).stderr(Stdio::null()).spawn().unwrap();
-    wait_for_output(&log);
-    let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
-    child.kill().unwrap();
-    child.wait().unwrap();
-    elapsed_ms
-}
-
-fn virsh(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("virsh").args(["-q", "-c", "qemu:///system"]).args(arguments).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-fn domain(name: &str, log: &Path, cmdline: &str) -> String {
-    let images = std::env::var("BLIXARD_IMAGES").unwrap();
+/// The definition of a libvirt domain that is never started.
+fn domain(name: &str) -> String {
     format!(
         "<domain type='qemu'><name>{name}</name><memory unit='MiB'>128</memory><vcpu>1</vcpu>\
-         <os><type arch='x86_64' machine='q35'>hvm</type><kernel>{images}/tiny/kernel</kernel>\
-         <initrd>{images}/tiny/initrd</initrd><cmdline>{cmdline}</cmdline></os><features><acpi/></features>\
-         <cpu mode='maximum'/><devices><serial type='file'><source path='{}'/></serial></devices></domain>",
-        log.display()
+         <os><type arch='x86_64' machine='q35'>hvm</type></os></domain>"
     )
-}
-
-fn libvirt_start(cmdline: &str) -> Option<f64> {
-    let dir = tempfile::Builder::new().prefix("lv").tempdir().unwrap();
-    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
-    let (xml, log) = (dir.path().join("xml"), dir.path().join("log"));
-    std::fs::write(&xml, domain("blixard-bench", &log, cmdline)).unwrap();
-    let mut times = Vec::new();
-    for _ in 0..5 {
-        let _ = std::fs::remove_file(&log);
-        let started = Instant::now();
-        virsh(&["create", xml.to_str().unwrap()])?;
-        wait_for_output(&log);
-        times.push(started.elapsed().as_secs_f64() * 1e3);
-        virsh(&["destroy", "blixard-bench"])?;
-    }
-    Some(median(times))
-}
-
-fn starts() {
-    let node = Node::start("qemu");
-    let id = node.new_vms("image=tiny memory=128M\n")[0];
-    let dir = tempfile::tempdir().unwrap();
-    let arguments = plain_arguments(&node, id, dir.path());
-    let ours = median((0..7).map(|n| blixard_start(&node, id, n + 2)).collect());
-    let plain = median((0..7).map(|_| plain_start(&arguments, dir.path())).collect());
-    row("echo start to the guest's first line", ours, "plain QEMU", plain, "ms");
-    print_value("  over plain QEMU", ours - plain, "ms");
-    let at = arguments.iter().position(|a| a == "-append").unwrap();
-    match libvirt_start(&arguments[at + 1]) {
-        Some(libvirt) => row("  the same against libvirt", ours, "virsh create", libvirt, "ms"),
-        None => println!("  (libvirt is missing, or did not start the domain)"),
-    }
 }
 
 /// Prints an idle node's resident memory by kind of mapping, and returns the total in KiB.
@@ -329,7 +183,7 @@ fn idle_memory(node: &Node) -> u64 {
         }
     }
     let total = parts.values().sum();
-    print_value("memory of an idle node", total as f64 / 1024.0, "MiB");
+    row_without_peer("memory of an idle node", total as f64 / 1024.0, "MiB");
     for (part, kib) in parts {
         print_value(&format!("  {part}"), kib as f64 / 1024.0, "MiB");
     }
@@ -351,24 +205,16 @@ fn many_vms() {
     let started = Instant::now();
     create_vms(1_000);
     print_value("1,000 simulated VMs created and started", started.elapsed().as_secs_f64() * 1e3, "ms");
-    let domains = libvirt_thousand();
-    let status = 1e6 / rate(1, || read_file(&node.at("vms/500/status")));
-    let list = 1e3 / rate(1, || read_file(&node.at("vms/list")));
-    match domains {
-        Some((state, listing)) => {
-            row("status of one of 1,000 VMs", status, "virsh domstate", state * 1e3, "µs");
-            row("list of 1,000 VMs", list, "virsh list --all", listing, "ms");
-        }
-        None => {
-            print_value("status of one of 1,000 VMs", status, "µs");
-            print_value("list of 1,000 VMs", list, "ms");
-        }
-    }
+    let [state_ms, listing_ms] = libvirt_thousand();
+    let status_us = 1e6 / rate(1, || read_file(&node.at("vms/500/status")));
+    let list_ms = 1e3 / rate(1, || read_file(&node.at("vms/list")));
+    row("the status of one of 1,000 VMs", status_us, "µs", "`virsh domstate`", state_ms * 1e3);
+    row("the list of 1,000 VMs", list_ms, "ms", "`virsh list --all`", listing_ms);
     create_vms(9_000);
     let last = node.read("vms/list").lines().count() - 1;
     assert_eq!(node.read(&format!("vms/{last}/wait")).trim(), "running");
     std::thread::sleep(Duration::from_secs(2));
-    print_value("memory of a node with 10,000 running VMs", node.rss_kib() as f64 / 1024.0, "MiB");
+    row_without_peer("memory of a node with 10,000 running VMs", node.rss_kib() as f64 / 1024.0, "MiB");
     print_value("  per VM", (node.rss_kib() - idle) as f64 * 1024.0 / 10_000.0, "bytes");
     print_value("list of 10,000 VMs", 1e3 / rate(1, || read_file(&node.at("vms/list"))), "ms");
     print_value(
@@ -379,54 +225,54 @@ fn many_vms() {
 }
 
 /// The milliseconds per `domstate` and per `list` over one connection, with 1,000 defined domains.
-fn libvirt_thousand() -> Option<(f64, f64)> {
-    virsh(&["version"])?;
+fn libvirt_thousand() -> [f64; 2] {
     let dir = tempfile::tempdir().unwrap();
     let mut script = String::new();
     for n in 0..1_000 {
         let file = dir.path().join(format!("{n}.xml"));
-        std::fs::write(&file, domain(&format!("blixard-bench-{n}"), Path::new("/dev/null"), "quiet")).unwrap();
+        std::fs::write(&file, domain(&format!("blixard-bench-{n}"))).unwrap();
         script.push_str(&format!("define {}\n", file.display()));
     }
-    let batch = |text: &str| {
-        let mut child = Command::new("virsh")
-            .args(["-q", "-c", "qemu:///system"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .ok()?;
-        child.stdin.take()?.write_all(text.as_bytes()).ok()?;
-        child.wait().ok()
-    };
-    batch(&script)?;
-    let time = |command: &str, n: usize| {
-        let baseline_start = Instant::now();
-        batch("version\n")?;
-        let empty = baseline_start.elapsed();
-        let started = Instant::now();
-        batch(&format!("{command}\n").repeat(n))?;
-        Some((started.elapsed().saturating_sub(empty)).as_secs_f64() * 1e3 / n as f64)
-    };
-    let times = (time("domstate blixard-bench-500", 500)?, time("list --all", 20)?);
-    let undo: String = (0..1_000).map(|n| format!("undefine blixard-bench-{n}\n")).collect();
-    batch(&undo)?;
-    Some(times)
+    virsh_ms(&script);
+    assert_eq!(virsh(&["list --all --name"]).matches("blixard-bench-").count(), 1_000, "libvirt lacks the domains");
+    let times = [("domstate blixard-bench-500\n", 500), ("list --all\n", 20)].map(|(command, count)| {
+        let connect_ms = virsh_ms("version\n");
+        (virsh_ms(&command.repeat(count)) - connect_ms) / count as f64
+    });
+    virsh_ms(&String::from_iter((0..1_000).map(|n| format!("undefine blixard-bench-{n}\n"))));
+    times
+}
+
+fn virsh(arguments: &[&str]) -> String {
+    let output = Command::new("virsh").args(VIRSH_OPTIONS).args(arguments).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The time that one virsh process takes for these lines.
+fn virsh_ms(lines: &str) -> f64 {
+    let started = Instant::now();
+    let mut child =
+        Command::new("virsh").args(VIRSH_OPTIONS).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(lines.as_bytes()).unwrap();
+    assert!(child.wait().unwrap().success(), "virsh failed");
+    started.elapsed().as_secs_f64() * 1e3
 }
 
 fn main() {
-    if std::env::args().any(|argument| argument == "--idle") {
+    let has_option = |option: &str| std::env::args().any(|argument| argument == option);
+    if has_option("--idle") {
         idle_memory(&Node::start("simulated"));
         return;
     }
     let reads = Node::start("simulated");
     let id = reads.new_vms("name=web image=tiny memory=128M\n")[0];
     reads.write(&format!("vms/{id}/ctl"), "start\n");
+    if has_option("--remote") {
+        return remote_reads(&reads);
+    }
     fuse_reads(&reads);
-    ctl_commits(&reads);
     remote_reads(&reads);
-    ninep_reads(&reads);
+    ctl_commits(&reads);
     drop(reads);
-    starts();
     many_vms();
 }

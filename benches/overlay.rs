@@ -7,6 +7,8 @@
 #[expect(dead_code, reason = "the tests use all of it")]
 #[path = "../tests/system/cluster/lab.rs"]
 mod lab;
+#[path = "peers/summary.rs"]
+mod summary;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
@@ -136,8 +138,10 @@ fn main() {
     let rounds: Vec<_> =
         (0..ROUNDS).map(|_| (gigabits_per_second(&overlay), gigabits_per_second(&hand_made))).collect();
     println!("one TCP connection between two hosts, median of {ROUNDS}");
-    println!("  overlay pool     {:>6.2} Gbit/s", median(rounds.iter().map(|round| round.0)));
-    println!("  hand-made VXLAN  {:>6.2} Gbit/s", median(rounds.iter().map(|round| round.1)));
+    let (ours, theirs) = (median(rounds.iter().map(|round| round.0)), median(rounds.iter().map(|round| round.1)));
+    println!("  overlay pool     {ours:>6.2} Gbit/s");
+    println!("  hand-made VXLAN  {theirs:>6.2} Gbit/s");
+    summary::row("one TCP connection across an overlay pool", ours, "Gbit/s", "a hand-made VXLAN", theirs);
     println!(
         "  ratio            {:>6.2} (target: at least 0.95)",
         median(rounds.iter().map(|round| round.0 / round.1))

@@ -8,8 +8,9 @@
 #[path = "peers/mod.rs"]
 mod peers;
 
-use peers::Node;
 use peers::guest::{Console, Qemu, start_vm};
+use peers::steps::median;
+use peers::{Node, summary};
 use std::process::Command;
 use std::time::Duration;
 
@@ -113,8 +114,14 @@ fn main() {
             pauses.sort_by(f64::total_cmp);
             println!("  {contender:<24} {:>6.1} ms {:>6.1} ms", pauses[ROUNDS / 2], pauses[ROUNDS - 1]);
         }
+        if kind == "disk" {
+            let [ours, theirs] = [0, 1].map(|column| median(rounds.iter().map(|round| round[column])));
+            summary::row("a writer's pause for a snapshot", ours, "ms", "QEMU without a freeze", theirs);
+        }
     }
     node.write("vms/web/ctl", "kill\n");
     node.read("vms/web/wait");
-    report_writes(&node);
+    if !summary::is_running() {
+        report_writes(&node);
+    }
 }

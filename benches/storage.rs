@@ -8,6 +8,8 @@
 #[expect(dead_code, reason = "the tests use all of it")]
 #[path = "../tests/system/cluster/lab.rs"]
 mod lab;
+#[path = "peers/summary.rs"]
+mod summary;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
@@ -73,6 +75,11 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
+/// Repeats a measurement that waits for the loss of a node. A summary has time for only one round.
+fn slow_rounds<T>(round: impl FnMut() -> T) -> Vec<T> {
+    std::iter::repeat_with(round).take(if summary::is_running() { 1 } else { ROUNDS }).collect()
+}
+
 fn incremental_backup() {
     let lab = Lab::new(1);
     let nodes = lab::cluster_with_hypervisor("qemu", &lab, 1);
@@ -84,16 +91,22 @@ fn incremental_backup() {
     };
     run(SETUP);
     println!("a backup of 8 GiB with 1 GiB of data, after 64 scattered writes of 64 KiB; median of {ROUNDS}");
-    for (name, change, backup) in [
+    let contenders = [
         ("blixard", format!("$B exec -n db -- sh -c '{}; sync'", change("/dev/vda")), "$B plan run nightly"),
         ("restic --stdin", change("raw"), "restic backup --stdin <raw"),
-    ] {
+    ];
+    let [ours, theirs] = contenders.map(|(name, change, backup)| {
         let rounds = [(); ROUNDS].map(|()| {
             run(&format!("{change}; {EVICT}"));
             measure(|| run(backup))
         });
         let [seconds, read, memory] = [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[column])));
         println!("  {name:<16} {seconds:>6.2} s {read:>6.0} MiB read {memory:>5.0} MiB of memory");
+        [seconds, read, memory]
+    });
+    let figures = [("an incremental backup", "s"), ("its reads from the disk", "MiB"), ("its added memory", "MiB")];
+    for (column, (work, unit)) in figures.into_iter().enumerate() {
+        summary::row(work, ours[column], unit, "`restic backup --stdin`", theirs[column]);
     }
     run("$B kill db; $B plan verify nightly");
 }
@@ -160,7 +173,7 @@ fn recovery(mib: u64) {
     );
     shell(&lab, &nodes[0], &setup);
     let evict = "sync; find backups repository -type f -exec dd if={} iflag=nocache count=0 ';'";
-    let rounds = [(); ROUNDS].map(|()| {
+    let rounds = slow_rounds(|| {
         let name = nodes[0].value("vms/db/status", "node").unwrap();
         let host = NAMES.iter().position(|known| *known == name).unwrap();
         nodes[host].kill();
@@ -178,11 +191,13 @@ fn recovery(mib: u64) {
         shell(&lab, &nodes[0], &format!("rm -r restored; {remove}"));
         [recovered, restored]
     });
-    println!("the recovery of a stopped VM whose disk has {mib} MiB of data, from another node; median of {ROUNDS}");
-    for (row, name) in ["node recover", "restic restore"].into_iter().enumerate() {
+    println!("the recovery of a stopped VM whose disk has {mib} MiB of data, from another node");
+    let [ours, theirs] = [(0, "node recover"), (1, "restic restore")].map(|(row, name)| {
         let [seconds, read, memory] = [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[row][column])));
         println!("  {name:<16} {seconds:>6.2} s {read:>6.0} MiB read {memory:>5.0} MiB of memory");
-    }
+        seconds
+    });
+    summary::row(&format!("the recovery of a VM with {mib} MiB of data"), ours, "s", "`restic restore`", theirs);
 }
 
 /// The disk has ext4 with a small file and this much other data. Each backup is read from a cold directory.
@@ -212,7 +227,10 @@ fn dump(gib: u64) {
     if gib == 1 {
         let restore = "$B backup restore --plan nightly --backup web --trial --name copy; $B start copy --ready
             $B cp copy:/data/etc/first - | grep first";
-        println!("  a trial restore, start and cp {:>6.2} s", measure(|| run(restore))[0]);
+        let [restored, ..] = measure(|| run(restore));
+        println!("  a trial restore, start and cp {restored:>6.2} s");
+        summary::row("`cp` of the first file from a backup", first, "s", "a trial restore", restored);
+        summary::row_without_peer("`cp` of a second file", second, "s");
         run("$B kill copy");
     }
 }
@@ -259,12 +277,13 @@ fn mounted_dump() {
         [0, 1, 2, 3, 4, 5].map(|column| median(rounds.iter().map(|round| round[column])));
     println!("1,000 files of 3 KB in the snapshots of a container; median of {ROUNDS}");
     for (name, seconds, peer, peer_seconds) in [
-        ("the first file of a snapshot", first, "a job in a VM", job),
-        ("grep -r on the mount", search, "cp -r", copy),
-        ("the same again", again, "cp -r", copy),
-        ("one file of five versions", versions, "a job in a VM", job),
+        ("`cp` of the first file from a snapshot", first, "a job in a VM", job),
+        ("`grep -r` of 1,000 files on the mount", search, "`blixard cp -r`", copy),
+        ("the same again", again, "`blixard cp -r`", copy),
+        ("`cat` of one file in five snapshots", versions, "a job in a VM", job),
     ] {
-        println!("  {name:<30} {seconds:>6.2} s {:>6.2} x {peer} ({peer_seconds:.2} s)", seconds / peer_seconds);
+        println!("  {name:<40} {seconds:>6.2} s {:>6.2} x {peer} ({peer_seconds:.2} s)", seconds / peer_seconds);
+        summary::row(name, seconds, "s", peer, peer_seconds);
     }
     run("$B kill web");
 }
@@ -280,7 +299,7 @@ fn failover() {
         $B node cordon alpha; $B launch tiny db memory=128M disk=1G storage=fast ha=restart";
     shell(&lab, &nodes[0], setup);
     let value = |node: &Node, key: &str| node.value("vms/db/status", key).unwrap_or_default();
-    let rounds = [(); ROUNDS].map(|()| {
+    let rounds = slow_rounds(|| {
         shell(&lab, &nodes[0], "$B cat vms/db/ready; $B exec -n db -- dd if=/dev/zero of=/dev/vda count=1 conv=fsync");
         let host = NAMES.iter().position(|name| *name == value(&nodes[0], "node")).unwrap();
         let qemu = value(&nodes[0], "pid");
@@ -297,8 +316,9 @@ fn failover() {
         [placed, running]
     });
     let [placed, running] = [0, 1].map(|column| median(rounds.iter().map(|round| round[column].as_secs_f64())));
-    println!("from the death of a host, with the default lease and a disk in Ceph; median of {ROUNDS}");
+    println!("from the death of a host, with the default lease and a disk in Ceph");
     println!("  placed on another node {placed:>6.1} s\n  fenced and running     {running:>6.1} s");
+    summary::row_without_peer("a failover on Ceph, from the host's death to the VM's start", running, "s");
     shell(&lab, &nodes[0], "$B kill db");
     ceph.wait().unwrap();
 }
@@ -312,14 +332,17 @@ fn main() {
     if is_chosen("backup") {
         incremental_backup();
     }
-    if is_chosen("plan") {
+    if is_chosen("plan") && !summary::is_running() {
         frequent_plan();
     }
     if is_chosen("recovery") {
         recovery(option("--mib").map_or(1024, |mib| mib.parse().expect("--mib takes a number")));
     }
     if is_chosen("dump") {
-        [1, 10].into_iter().for_each(dump);
+        dump(1);
+    }
+    if is_chosen("dump") && !summary::is_running() {
+        dump(10);
     }
     if is_chosen("dump") || only == "mount" {
         mounted_dump();

@@ -5,7 +5,7 @@
 mod peers;
 
 use blixard::engine::host::stats;
-use peers::{Node, reserve_port};
+use peers::{Node, reserve_port, summary};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -91,8 +91,12 @@ fn report<View>(name: &str, node: &Node, baseline: f64, open: fn(&Node) -> (View
     let (_view, time) = open(node);
     times.push(time);
     times.sort_unstable();
-    let (median, longest, extra) = (times[ROUNDS / 2], times[ROUNDS - 1], idle_cpu(node) - baseline);
-    println!("{name:<10} first screen {median:>4} ms (longest {longest} ms); idle: {extra:+.2} % of a core");
+    let (median, longest) = (times[ROUNDS / 2], times[ROUNDS - 1]);
+    if summary::is_running() {
+        return summary::row_without_peer(&format!("the first screen of {name}"), median as f64, "ms");
+    }
+    let extra = idle_cpu(node) - baseline;
+    println!("{name:<14} first screen {median:>4} ms (longest {longest} ms); idle: {extra:+.2} % of a core");
 }
 
 /// Prints the median time of a command, and returns its output.
@@ -105,6 +109,7 @@ fn time_command(node: &Node, arguments: &[&str]) -> String {
     });
     runs.sort_unstable();
     println!("{:<10} {:>4} ms (longest {} ms)", arguments[0], runs[ROUNDS / 2].0, runs[ROUNDS - 1].0);
+    summary::row_without_peer(&format!("`blixard {}`", arguments[0]), runs[ROUNDS / 2].0 as f64, "ms");
     std::mem::take(&mut runs[0].1)
 }
 
@@ -120,8 +125,9 @@ fn main() {
     node.start_vms(VMS);
     let baseline = idle_cpu(&node);
     println!("the node with {VMS} running VMs and no view: {baseline:.2} % of a core");
+    summary::row_without_peer("CPU time while idle", baseline, "% of a core");
     report_commands(&node);
-    report("top", &node, baseline, Top::open);
-    report("dashboard", &node, baseline, Dashboard::open);
+    report("`blixard top`", &node, baseline, Top::open);
+    report("the dashboard", &node, baseline, Dashboard::open);
     println!("targets: under 1000 ms, and under +1 % of a core");
 }

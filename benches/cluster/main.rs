@@ -23,6 +23,8 @@ mod failover;
 mod lab;
 mod load;
 mod profile;
+#[path = "../peers/summary.rs"]
+mod summary;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 mod tofu;
@@ -39,6 +41,7 @@ use tree::BlixardCluster;
 /// The numbers of concurrent writers and readers.
 const WRITERS: [usize; 3] = [1, 64, 256];
 const READERS: [usize; 2] = [1, 64];
+const SUMMARY_PARTS: [&str; 4] = ["commits", "reads", "gaps", "tofu"];
 
 struct Options {
     seconds: f64,
@@ -55,7 +58,13 @@ impl Options {
     fn from_arguments() -> Options {
         let quick = std::env::args().any(|argument| argument == "--quick");
         let number = |name: &str, default: f64| argument(name).map_or(default, |text| text.parse().unwrap());
-        let (seconds, rounds, kills, rest) = if quick { (0.5, 1, 1, 5.0) } else { (1.0, 12, 5, 180.0) };
+        let (seconds, rounds, kills, rest) = if quick {
+            (0.5, 1, 1, 5.0)
+        } else if summary::is_running() {
+            (1.0, 5, 3, 0.0)
+        } else {
+            (1.0, 12, 5, 180.0)
+        };
         Options {
             seconds: number("--seconds", seconds),
             rounds: number("--rounds", rounds as f64) as usize,
@@ -67,6 +76,9 @@ impl Options {
     }
 
     fn includes(&self, label: &str) -> bool {
+        if summary::is_running() {
+            return SUMMARY_PARTS.contains(&label);
+        }
         self.only.as_deref().is_none_or(|only| label.contains(only))
     }
 }
@@ -161,11 +173,25 @@ fn compare(
         (Task::Read, _) => ("reads", format!("ops {:.2}, at least 1", ratio(&ours, &theirs, Stats::rate))),
     };
     println!("{label:<8} through {through:<9} {clients:>4}  {}  {}   {verdict}", ours.columns(), theirs.columns());
+    record_row(task, clients, &ours, &theirs);
     for (Beside { program, .. }, rounds) in beside.iter().zip(&results) {
         let [to_etcd, to_ours] = [&theirs, &ours].map(|base| ratio(rounds, base, Stats::rate));
         let verdict = format!("ops {to_etcd:.2} of etcd's, {to_ours:.2} of this build's: {program}");
         println!("{:<26} {clients:>4}  {}   {verdict}", "  beside it", rounds.columns());
     }
+}
+
+fn record_row(task: Task, clients: usize, ours: &Rounds, theirs: &Rounds) {
+    let work = match (task, clients) {
+        (Task::Write, 1) => {
+            let [ours, theirs] = [ours, theirs].map(|rounds| rounds.median_of(|stats| stats.quantile(0.5)));
+            return summary::row("the latency of a commit, 1 writer", ours, "ms", "etcd", theirs);
+        }
+        (Task::Read, 1) => "linearizable reads, 1 reader".to_owned(),
+        (Task::Read, _) => format!("linearizable reads, {clients} readers"),
+        (Task::Write | Task::WriteWithRefusals, _) => format!("commits, {clients} writers"),
+    };
+    summary::row(&work, ours.median_of(Stats::rate), "/s", "etcd", theirs.median_of(Stats::rate));
 }
 
 fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
@@ -179,13 +205,14 @@ fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
     print_header();
     for (task, name, clients) in [(Task::Write, "commits", &WRITERS[..]), (Task::Read, "reads", &READERS[..])] {
         if options.includes(name) {
-            for through_leader in [true, false] {
+            let paths: &[bool] = if summary::is_running() { &[true] } else { &[true, false] };
+            for &through_leader in paths {
                 let selected = clients.iter().filter(is_selected);
                 selected.for_each(|clients| compare(options, lab, peers, &beside, task, through_leader, *clients));
             }
         }
     }
-    if options.includes("commits") {
+    if options.includes("commits") && !summary::is_running() {
         profile::print("this build", lab, peers.0, WRITERS[2]);
         for Beside { program, lab, tree } in &beside {
             profile::print(program, lab, tree, WRITERS[2]);
@@ -227,6 +254,8 @@ fn state_cycles(options: &Options, lab: &Lab, tree: &BlixardCluster, etcd: &Etcd
         }
         let rate = ratio(&ours, &theirs, Stats::rate);
         println!("{label:<26} {:>4}  {}  {}   ops {rate:.2}, at least 1", 1, ours.columns(), theirs.columns());
+        let work = format!("OpenTofu cycles with a state of {label}");
+        summary::row(&work, ours.median_of(Stats::rate), "/s", "etcd", theirs.median_of(Stats::rate));
     }
 }
 
@@ -265,6 +294,7 @@ fn failover(options: &Options, lab: &Lab, tree: &mut BlixardCluster, etcd: &mut 
         };
         println!("{name}: blixard {ours_median:.2} ({}; {} refused)", format_gaps(&ours), refused.0);
         println!("{name}: etcd    {theirs_median:.2} ({}; {} refused)   {target}", format_gaps(&theirs), refused.1);
+        summary::row(&format!("no writes after the leader gets {name}"), ours_median, "s", "etcd", theirs_median);
     }
 }
 
@@ -311,9 +341,7 @@ fn main() {
     let lab = Lab::new(3);
     let mut tree = BlixardCluster::start(&lab, env!("CARGO_BIN_EXE_blixard"), &["--http", tree::HTTP_ADDRESS]);
     let tls = std::env::args().any(|argument| argument == "--tls");
-    let Some(mut etcd) = Etcd::start(&lab, tls) else {
-        return println!("(etcd is not installed: ./bench installs it)");
-    };
+    let mut etcd = Etcd::start(&lab, tls).expect("etcd is not installed; ./bench installs it");
     if options.includes("commits") || options.includes("reads") {
         throughput(&options, &lab, (&tree, &etcd));
     }

@@ -1,7 +1,7 @@
 //! Benchmark of jobs against comparable tools, in one run.
 //!
 //! `./bench jobs` installs the other tools and runs this. Directly: `cargo bench --bench jobs [-- --seconds N] [--
-//! --only WORD]`, where WORD is queue, backlog, processes, memory or lists.
+//! --only WORD]`, where WORD is queue, backlog, processes or lists.
 //!
 //! Use the ratios, not the absolute numbers. The queue alone is compared with beanstalkd with fsync on every write, and
 //! 1,000 × `true` with task-spooler and nq. Start latency is compared with plain fork and exec and with plain QEMU.
@@ -15,21 +15,14 @@ mod lists;
 mod port;
 mod queue;
 mod starts;
+#[path = "../peers/summary.rs"]
+mod summary;
 
-use blixard::engine::state::{
-    Command as StateCommand, Entry, EntryId, ExitKind, JobExit, JobId, JobReport, JobSpec, NodeId, Principal, Role,
-    State,
-};
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
-use blixard::util::clock::HybridTime;
 use daemon::{ChildGuard, Daemon};
 use std::process::{Command, Stdio};
 use std::time::Instant;
-
-/// The same allocator as in the shipped binary, because its size classes affect memory use.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The result is the median of this many rounds, alternating with the other tool.
 const ROUNDS: usize = 5;
@@ -100,104 +93,21 @@ async fn processes() {
     );
     let sandboxes = peer(&format!("seq {NOOP_JOBS} | xargs -P {cpus} -I{{}} {sandbox}"));
     println!("{NOOP_JOBS} x true in bubblewrap sandboxes, without a queue: {}", format_time(sandboxes));
+    for (name, seconds) in [("task-spooler", spooler), ("bubblewrap without a queue", sandboxes)] {
+        let seconds = seconds.unwrap_or_else(|| panic!("{name} failed; ./bench installs it"));
+        summary::row("1,000 jobs that run `true`", ours, "s", name, seconds);
+    }
     starts::starts(&daemon).await;
 }
 
-fn resident_bytes() -> f64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
-    statm.split(' ').nth(1).unwrap().parse::<f64>().unwrap() * rustix::param::page_size() as f64
-}
-
-/// The entries that bootstrap one large node and a user.
-fn bootstrap_entries() -> [(Principal, Vec<StateCommand>); 4] {
-    let text = str::to_owned;
-    let up = StateCommand::NodeUp {
-        host_boot: text("b"),
-        hypervisor: text("simulated"),
-        memory_bytes: 1 << 40,
-        cpus: 64,
-        vcpus_max: None,
-        arch: text("x86_64"),
-        disk_bytes: 0,
-    };
-    let ann = StateCommand::UserSet { name: text("ann"), role: Role::Operator, uid: None };
-    [
-        (
-            Principal::Agent,
-            vec![StateCommand::Init {
-                cluster: text("c"),
-                node: text("n"),
-                admin: text("root"),
-                admin_uid: 0,
-                rules: Some(blixard::engine::state::ENTRY_FORMAT),
-            }],
-        ),
-        (Principal::Agent, vec![up]),
-        (Principal::Agent, vec![StateCommand::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
-        (Principal::User(text("root")), vec![ann]),
-    ]
-}
-
-fn success_report() -> JobReport {
-    let exit = JobExit {
-        how: ExitKind::Code(0),
-        out_of_memory: false,
-        leftover_processes: 0,
-        oom_kills: 0,
-        cpu_ms: 1,
-        memory_peak_bytes: 1,
-        started_ms: 1,
-        ended_ms: 2,
-        out_bytes: 0,
-        err_bytes: 0,
-        files_lost: None,
-    };
-    JobReport::Ended { exit }
-}
-
-/// Builds a state with `count` jobs by applying log entries, and prints its memory use.
-fn jobs_in_memory(count: u64, finished: bool) -> State {
-    let mut state = State::new();
-    let mut n = 0;
-    let mut apply = |state: &mut State, by: Principal, commands: Vec<StateCommand>| {
-        n += 1;
-        let id = EntryId { node: NodeId(1), boot: 1, n };
-        let at = HybridTime::from_millis(1_767_225_600_000 + n);
-        let (next, outcome, _) = state.apply(state.seq() + 1, &Entry { id, at, by, commands });
-        outcome.unwrap();
-        *state = next;
-    };
-    bootstrap_entries().into_iter().for_each(|(by, commands)| apply(&mut state, by, commands));
-    // Unfinished jobs wait for capacity, except for the first few.
-    let spec = JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() };
-    let before = resident_bytes();
-    let start = Instant::now();
-    for batch in 0..count / 50 {
-        let new = (0..50).map(|_| StateCommand::JobNew { request: Box::new(spec.clone().into()), key: None }).collect();
-        apply(&mut state, Principal::User("ann".to_owned()), new);
-        let ended = |job| StateCommand::JobReport { job: JobId(job), attempt: 1, report: success_report() };
-        if finished {
-            apply(&mut state, Principal::Agent, (batch * 50 + 1..=batch * 50 + 50).map(ended).collect());
-        }
-    }
-    let bytes = (resident_bytes() - before) / count as f64;
-    let label = if finished { "finished" } else { "waiting" };
-    println!(
-        "{count} {label} jobs: {bytes:.0} bytes each; {:.1} us to create each; target 1024 bytes per waiting job",
-        start.elapsed().as_secs_f64() * 1e6 / count as f64,
-    );
-    state
-}
-
 fn main() {
-    let seconds = argument("--seconds").map_or(1.0, |text| text.parse().unwrap());
+    let seconds =
+        argument("--seconds").map_or(if summary::is_running() { 0.5 } else { 1.0 }, |text| text.parse().unwrap());
     let only = argument("--only");
-    let is_selected = |word: &str| only.as_deref().is_none_or(|only| only == word);
-    // Measure memory first, and keep one state while building the other: freed memory would be reused without showing
-    // in the RSS.
-    if is_selected("memory") {
-        let _both = [jobs_in_memory(100_000, false), jobs_in_memory(1_000_000, true)];
-    }
+    let is_selected = |word: &str| match only.as_deref() {
+        Some(only) => only == word,
+        None => !summary::is_running() || ["queue", "processes"].contains(&word),
+    };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if is_selected("queue") {
         queue::queue(seconds);

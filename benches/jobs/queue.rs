@@ -4,7 +4,7 @@
 //! All clients run on one thread, each with one request in flight. With a single client there is also the upper bound
 //! for any durable server: one that only writes and syncs.
 
-use super::{ChildGuard, Daemon, ROUNDS, median};
+use super::{ChildGuard, Daemon, ROUNDS, median, summary};
 use blixard::ninep::client::{Client, ClientFile};
 use blixard::ninep::linux::open;
 use std::io::{Read, Write};
@@ -101,13 +101,13 @@ impl QueueClient for BeanstalkClient {
     }
 }
 
-/// Returns `None` if beanstalkd is not installed.
-async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f64> {
+async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> f64 {
     let dir = tempfile::tempdir().unwrap();
     let port = crate::port::reserve_port();
     let mut command = Command::new("beanstalkd");
     command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f0", "-b"]).arg(dir.path());
-    let _server = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?);
+    let server = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    let _server = ChildGuard(server.expect("beanstalkd is not installed; ./bench installs it"));
     let mut clients = Vec::new();
     while clients.len() < count {
         match TcpStream::connect(("127.0.0.1", port)).await {
@@ -118,7 +118,7 @@ async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f6
             Err(_not_yet) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
-    Some(rate(clients, workload, seconds).await)
+    rate(clients, workload, seconds).await
 }
 
 /// The rate of one client against a server that only writes, syncs and responds. A cycle takes two requests, because
@@ -151,10 +151,8 @@ fn bare(workload: Workload, seconds: f64) -> f64 {
     if workload == Workload::Cycle { rate / 2.0 } else { rate }
 }
 
-fn row(label: &str, clients: usize, ours: f64, peer: Option<f64>, target: &str) {
-    let ratio = peer.map_or("-".to_owned(), |peer| format!("{:.2}", ours / peer));
-    let peer = peer.map_or("-".to_owned(), |peer| format!("{peer:.0}"));
-    println!("{label:<42} {clients:>7} {ours:>10.0} {peer:>10} {ratio:>7} {target:>8}");
+fn row(label: &str, clients: usize, ours: f64, peer: f64, target: &str) {
+    println!("{label:<42} {clients:>7} {ours:>10.0} {peer:>10.0} {:>7.2} {target:>8}", ours / peer);
 }
 
 async fn compare(label: &str, count: usize, workload: Workload, target: &str, seconds: f64) {
@@ -164,8 +162,10 @@ async fn compare(label: &str, count: usize, workload: Workload, target: &str, se
         peers.push(beanstalkd(count, workload, seconds).await);
         bares.extend((count == 1).then(|| bare(workload, seconds)));
     }
-    let peer = peers.into_iter().collect::<Option<_>>().map(median);
-    row(label, count, median(ours), peer, target);
+    let (ours, peer) = (median(ours), median(peers));
+    row(label, count, ours, peer, target);
+    let clients = if count == 1 { "1 client".to_owned() } else { format!("{count} clients") };
+    summary::row(&format!("{label}, {clients}"), ours, "/s", "beanstalkd", peer);
     if !bares.is_empty() {
         row("(a server that only waits for the disk)", count, median(bares), peer, "-");
     }
@@ -179,9 +179,9 @@ pub fn queue(seconds: f64) {
         "per second", "clients", "blixard", "beanstalkd", "ratio", "target"
     );
     LocalSet::new().block_on(&runtime, async {
-        compare("submit", 1, Workload::Submit, "1", seconds).await;
-        compare("submit", 64, Workload::Submit, "5", seconds).await;
-        compare("submit, claim, finish", 1, Workload::Cycle, "3", seconds).await;
-        compare("submit, claim, finish", 64, Workload::Cycle, "3", seconds).await;
+        compare("jobs submitted", 1, Workload::Submit, "1", seconds).await;
+        compare("jobs submitted", 64, Workload::Submit, "5", seconds).await;
+        compare("jobs submitted, started and finished", 1, Workload::Cycle, "3", seconds).await;
+        compare("jobs submitted, started and finished", 64, Workload::Cycle, "3", seconds).await;
     });
 }

@@ -1,7 +1,7 @@
 //! The latency from a job's submission to its first output for each isolation level, against fork and exec and against
 //! plain QEMU.
 
-use super::{Daemon, median};
+use super::{Daemon, median, summary};
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
 use std::io::{BufRead, BufReader};
@@ -96,6 +96,7 @@ fn row(label: &str, ours: f64, peer_name: &str, peer: f64, target: &str) {
         "  isolation={label:<8} {ours:>8.1} ms; {peer_name}: {peer:.1} ms; overhead: {:+.1} ms{target}",
         ours - peer
     );
+    summary::row(&format!("to a job's first output, `isolation={label}`"), ours, "ms", peer_name, peer);
 }
 
 /// Prints a line for each isolation.
@@ -115,6 +116,10 @@ pub async fn starts(daemon: &Daemon) {
     let plain = median((0..VMS).map(|_| plain_qemu(&arguments)).collect());
     start_shared_vm(&client).await;
     for isolation in ["vm", "pool", "shared"] {
+        // The pool takes several boots to refill.
+        if isolation == "pool" && summary::is_running() {
+            continue;
+        }
         let attributes = match isolation {
             "shared" => "isolation=shared vm=host memory=16M disk=1M".to_owned(),
             _ => format!("isolation={isolation} {VM_ATTRIBUTES}"),
@@ -127,7 +132,7 @@ pub async fn starts(daemon: &Daemon) {
                 tokio::time::sleep(Duration::from_secs_f64(plain * 4.0 / 1e3)).await;
             }
         }
-        row(isolation, median(ours.split_off(1)), "QEMU alone, to its shell", plain, "");
+        row(isolation, median(ours.split_off(1)), "QEMU's boot to a shell", plain, "");
     }
     // The VM would outlive the daemon.
     client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"kill").await.unwrap();

@@ -13,6 +13,8 @@ mod plain;
 mod qemu;
 #[path = "../peers/steps.rs"]
 mod steps;
+#[path = "../peers/summary.rs"]
+mod summary;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
@@ -24,7 +26,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use steps::{Steps, median};
 
-const ROUNDS: usize = 9;
 const MEMORY_MIB: u64 = 512;
 const DISK_MIB: u64 = 256;
 /// Fills 128 MiB of memory and of the disk, and then prints dots. `read` sleeps without starting a process.
@@ -120,8 +121,9 @@ impl Drop for Cluster {
 }
 
 fn report(title: &str, rounds: &[[Timing; 3]], figure: fn(&Timing) -> f64, target: &str) {
-    println!("{title}, median and maximum of {ROUNDS}");
-    let ours = median(rounds.iter().map(|round| figure(&round[0])));
+    println!("{title}, median and maximum of {}", rounds.len());
+    let [ours, same] = [0, 2].map(|column| median(rounds.iter().map(|round| figure(&round[column]))));
+    summary::row(&format!("the {title} of a live migration"), ours, "ms", "QEMU with the same devices", same);
     for (column, contender) in ["blixard", "plain QEMU, few devices", "plain QEMU, the same devices"].iter().enumerate()
     {
         let values = rounds.iter().map(|round| figure(&round[column]));
@@ -148,7 +150,8 @@ fn main() {
         steps.record(&logs, ours.stopped_at, ours.downtime_ms);
         [ours, few.migrate(from, to), same.migrate(from, to)]
     };
-    let rounds: Vec<[Timing; 3]> = (0..ROUNDS).map(round).collect();
+    let count = if summary::is_running() { 5 } else { 9 };
+    let rounds: Vec<[Timing; 3]> = (0..count).map(round).collect();
     report("downtime", &rounds, |timing| timing.downtime_ms, " (target: at most 1.3)");
     steps.print("guest's first output");
     report("total time", &rounds, |timing| timing.total_ms, "");

@@ -12,9 +12,9 @@ mod proxy;
 mod tasks;
 
 use client::{Connection, Load};
-use peers::{Diod, Node};
+use peers::{Diod, Node, summary};
 use std::time::Duration;
-use tasks::{TASKS, Task};
+use tasks::{READ_STATUS, TASKS, Task};
 
 /// Rounds per server. The reported ratio is the median of the per-round ratios, which tolerates noise in single rounds.
 const ROUNDS: usize = 9;
@@ -87,8 +87,8 @@ fn load(server: &Server, task: &Task, (connections, depth): (usize, usize)) -> L
 }
 
 /// Measures both servers in alternating rounds.
-fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seconds: f64) -> [Stats; 2] {
-    let mut loads = [load(servers[0], tasks[0], shape), load(servers[1], tasks[1], shape)];
+fn compare(servers: [&Server; 2], task: &Task, shape: (usize, usize), seconds: f64) -> [Stats; 2] {
+    let mut loads = servers.map(|server| load(server, task, shape));
     let mut stats = [Stats::default(), Stats::default()];
     let time = Duration::from_secs_f64(seconds);
     for round in 0..=ROUNDS {
@@ -102,10 +102,9 @@ fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seco
     stats
 }
 
-/// Prints the table header. `peer` names the baseline.
-fn print_header(peer: &str) {
+fn print_header() {
     let columns = format!("{:>9} {:>8} {:>8} {:>7}", "ops/s", "p50 µs", "p99 µs", "cpu µs");
-    println!("\n{:<44} {:>7} {columns}   {columns}   ratio", format!("against {peer}"), "c × d");
+    println!("\n{:<44} {:>7} {columns}   {columns}   ratio", "against diod, tmpfs", "c × d");
 }
 
 fn row(label: &str, (connections, depth): (usize, usize), [ours, theirs]: &mut [Stats; 2], target: Option<f64>) {
@@ -131,7 +130,7 @@ fn node_with(vms: usize) -> Node {
 }
 
 /// Starts diod on a directory with the same names and sizes as the node's tree.
-fn diod_like(node: &Node, vms: usize) -> Option<Diod> {
+fn diod_like(node: &Node, vms: usize) -> Diod {
     let size = |path: &str| std::fs::metadata(node.at(path)).unwrap().len() as usize;
     let files = ["vms/1/status", "vms/1/ctl"].map(|path| (path.to_owned(), size(path)));
     // A directory is only created if it contains a file.
@@ -139,6 +138,7 @@ fn diod_like(node: &Node, vms: usize) -> Option<Diod> {
     let top_files = ["vms/new", "vms/list", "vms/json", "vms/events"].map(|path| (path.to_owned(), 0));
     let all: Vec<_> = files.into_iter().chain(others).chain(top_files).collect();
     Diod::start(&all.iter().map(|(path, size)| (path.as_str(), *size)).collect::<Vec<_>>())
+        .expect("diod did not start; ./bench installs it")
 }
 
 fn main() {
@@ -148,22 +148,21 @@ fn main() {
     let nodes = [node_with(1_000), node_with(10_000)];
     let ours = [&nodes[0], &nodes[1]].map(|n| Server { pid: n.pid(), port: n.port, aname: String::new() });
     let peers = [diod_like(&nodes[0], 1_000), diod_like(&nodes[1], 10_000)];
-    let [Some(small), Some(large)] = &peers else { return println!("(diod is not installed: ./bench installs it)") };
-    let theirs = [small, large].map(|d| Server { pid: d.pid(), port: d.port, aname: d.path.clone() });
-
-    print_header("diod, tmpfs");
+    let theirs = peers.each_ref().map(|d| Server { pid: d.pid(), port: d.port, aname: d.path.clone() });
+    if summary::is_running() {
+        for (at_a_time, depth) in [("one", 1), ("32", 32)] {
+            let [ours, theirs] = compare([&ours[0], &theirs[0]], &READ_STATUS, (1, depth), seconds);
+            let work = format!("walk, open, read and clunk of a `status` over 9P, {at_a_time} at a time");
+            summary::row(&work, ours.rate(), "/s", "diod", theirs.rate());
+        }
+        return;
+    }
+    print_header();
     for task in TASKS.iter().filter(|task| task.name.contains(&only)) {
         let which = usize::from(task.large);
         for shape in SHAPES {
-            let stats = &mut compare([&ours[which], &theirs[which]], [task, task], *shape, seconds);
+            let stats = &mut compare([&ours[which], &theirs[which]], task, *shape, seconds);
             row(task.name, *shape, stats, task.target(*shape));
-        }
-    }
-    print_header("the same operation on a constant file");
-    for [state, constant] in tasks::PAIRS.iter().filter(|[state, _]| state.name.contains(&only)) {
-        for shape in SHAPES {
-            let stats = &mut compare([&ours[0], &ours[0]], [state, constant], *shape, seconds);
-            row(state.name, *shape, stats, Some(1.0 / 1.3));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The latency through `blixard proxy` beside that of a direct TLS connection, with Blixard's own client on both.
 
-use crate::peers::{Node, reserve_port};
+use crate::peers::{Node, reserve_port, summary};
 use crate::{ROUNDS, Stats};
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 const TARGET: f64 = 1.5;
 
 /// (name, file, text to write or `None` to read).
-const OPERATIONS: &[(&str, &str, Option<&str>)] =
-    &[("proxy: read of status", "vms/1/status", None), ("proxy: committed write", "vms/1/ctl", Some("set cpus=1\n"))];
+const OPERATIONS: &[(&str, &str, Option<&str>)] = &[
+    ("a read through `blixard proxy`", "vms/1/status", None),
+    ("a durable write through `blixard proxy`", "vms/1/ctl", Some("set cpus=1\n")),
+];
 
 pub fn run(seconds: f64, only: &str) {
     let operations: Vec<_> = OPERATIONS.iter().filter(|(name, ..)| name.contains(only)).collect();
@@ -50,6 +52,7 @@ pub fn run(seconds: f64, only: &str) {
             let [(p50, p99), (direct_p50, direct_p99)] = stats.map(|mut s| (s.quantile(0.5), s.quantile(0.99)));
             let ratio = format!("{:.2} of at most {TARGET:.2}", p50 / direct_p50);
             println!("{name:<44} {p50:>8.0} {p99:>8.0}   {direct_p50:>8.0} {direct_p99:>8.0}   {ratio}");
+            summary::row(name, p50, "µs", "a direct TLS client", direct_p50);
         }
     });
     proxy.kill().unwrap();

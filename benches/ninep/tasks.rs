@@ -31,26 +31,20 @@ const fn task(name: &'static str, operation: fn(&mut Connection, u16) -> Operati
     Task { name, large: false, targets: &[], operation }
 }
 
+/// A file that is rendered from the state. The other tasks use a constant one.
+pub const READ_STATUS: Task = task("walk, open, read, clunk of status", |_, tag| walk_open_read_clunk(tag, STATE));
+
 pub const TASKS: &[Task] = &[
     Task { targets: &[(1, 1, 2.0), (8, 16, 1.8), (64, 1, 2.6)], ..task("read", |c, tag| read(c, tag, CONSTANT)) },
     Task {
         targets: &[(1, 1, 1.8), (8, 16, 2.3)],
         ..task("walk, open, read, clunk", |_, tag| walk_open_read_clunk(tag, CONSTANT))
     },
+    READ_STATUS,
     Task { targets: &[(1, 1, 1.6), (8, 16, 2.8)], ..task("walk, stat, clunk", |_, tag| walk_stat(tag, CONSTANT)) },
     Task { targets: &[(1, 1, 1.5), (8, 16, 1.8)], ..task("write", write) },
     Task { targets: &[(1, 1, 2.4)], ..task("list of 1,000: walk, open, readdir, clunk", list) },
     Task { large: true, ..task("list of 10,000", list) },
-];
-
-/// Pairs of the same operation on a file rendered from the state and on a constant file.
-pub const PAIRS: &[[Task; 2]] = &[
-    [task("read of status", |c, tag| read(c, tag, STATE)), task("", |c, tag| read(c, tag, CONSTANT))],
-    [
-        task("walk, open, read, clunk of status", |_, tag| walk_open_read_clunk(tag, STATE)),
-        task("", |_, tag| walk_open_read_clunk(tag, CONSTANT)),
-    ],
-    [task("walk, stat, clunk of status", |_, tag| walk_stat(tag, STATE)), task("", |_, tag| walk_stat(tag, CONSTANT))],
 ];
 
 /// The fid reserved for the operation with this tag.

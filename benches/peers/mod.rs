@@ -6,6 +6,7 @@ pub mod guest;
 mod port;
 pub mod qemu;
 pub mod steps;
+pub mod summary;
 
 pub use port::reserve_port;
 use std::io::{BufRead, BufReader, Read, Write};

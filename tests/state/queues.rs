@@ -446,8 +446,7 @@ fn resident_bytes() -> u64 {
     pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4_096
 }
 
-/// Measures a queue entry without its job (`./bench jobs` measures both): with few users, with one user per job, and
-/// after loading a snapshot.
+/// Measures a queue entry without its job: with few users, with one user per job, and after loading a snapshot.
 #[test]
 fn queue_entry_uses_little_memory() {
     const JOBS: u64 = 100_000;
