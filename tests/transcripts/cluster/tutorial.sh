@@ -1,7 +1,7 @@
 # The commands of README's example and of docs/getting-started.md. Busybox serves the page in the place of nginx.
 # The secret is that of services.sh.
 $ echo exported > secrets/ctl
-$ tree=$PWD; here="s|/n/blixard|$tree|; s|~/|$SCRATCH/|; s/| less/>\/dev\/null/; s/curl -s/& --retry 60 --retry-all-errors --retry-delay 1/"
+$ tree=$PWD; here="s|/n/blixard|$tree|; s|~/|$SCRATCH/|; s/| less/>\/dev\/null/"
 $ documented ../README.md 2 | sed "$here" | sh -e | grep -x 'name web'; blixard delete web --force >/dev/null
 name web
 $ documented ../README.md 2 | sed 's/.*# //' | sh -e | grep -x 'state running'; blixard delete web --force >/dev/null
