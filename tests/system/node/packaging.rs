@@ -150,6 +150,29 @@ fn run_script(script: &str) -> Output {
 }
 
 #[test]
+fn a_failed_benchmark_is_named_leaves_nothing_and_stops_no_other() {
+    if crate::support::skip::unless_root() {
+        return;
+    }
+    // The detached process stands for a guest. It holds the lock for as long as it lives.
+    let output = run_script(
+        r#"export CARGO_TARGET_DIR=$work; . setup/lib.sh; . benches/summary.sh; SECTIONS=('Title: broken empty good')
+        run() { benches/isolate bash -ec "${scripts[$1]}"; }
+        declare -A scripts=(
+            [broken]='exec 3>$work/lock; flock 3; setsid sleep 60 &
+                printf "part\t1\ts\n" >>$BLIXARD_BENCH_ROWS; exit 1'
+            [empty]='printf "nothing\t\ts\n" >>$BLIXARD_BENCH_ROWS'
+            [good]='printf "reads\t14812.3\t/s\tdiod\t6900\nidle\t0.45\tMiB\n" >>$BLIXARD_BENCH_ROWS'
+        )
+        (print_summary) || flock --nonblock $work/lock echo free"#,
+    );
+    let table = "| reads | 14,800/s | diod, 6,900/s | 2.1 |\n| idle | 0.450 MiB | | |\n";
+    let expected = format!("## Title\n\n| Work | Blixard | Peer | Ratio |\n|---|---|---|---|\n{table}\nfree\n");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+    assert!(stderr(&output).contains("failed, and have no rows: broken empty"), "{output:?}");
+}
+
+#[test]
 fn a_module_without_a_file_must_be_built_in() {
     let output = run_script(
         ". guest-image/image.sh; mkdir -p $work/lib/modules/6.8
