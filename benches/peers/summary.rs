@@ -1,4 +1,4 @@
-//! A benchmark's rows in `./bench summary`. benches/summary formats them.
+//! A benchmark's rows in `./bench summary`. benches/summary.sh formats them.
 #![allow(dead_code, reason = "each bench uses some of it")]
 
 use std::io::Write;

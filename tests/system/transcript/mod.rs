@@ -34,8 +34,8 @@ const MARKER: &str = "--8<--";
 const NO_TRAP: &str = "unknown";
 /// Unlike `!`, a function triggers the ERR trap. 127 means that the command was not found.
 const FAILS: &str = r#"fails() { if "$@"; then echo "did not fail: $*"; return 1; else [ $? != 127 ]; fi; }"#;
-/// script(1) runs its command with this shell. Only bash would make a lone command the leader of its process group,
-/// which Blixard takes for a person's, so the result must not depend on who runs the tests.
+/// script(1) runs its command with this shell. Under bash, a lone command leads its process group, and Blixard then
+/// asks its questions. A fixed shell keeps the result from depending on who runs the tests.
 const SHELL: &str = "export SHELL=/bin/sh";
 
 /// Parses a transcript file under tests/transcripts.
