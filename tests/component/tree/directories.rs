@@ -121,7 +121,7 @@ async fn qid_versions_change_with_the_content() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_users_are_listed_in_bounded_time() {
+async fn a_listing_of_20_000_users_is_complete() {
     let cluster = Cluster::new().await;
     let user = |n: u32| Command::UserSet { name: format!("u{n}"), role: Role::Viewer, uid: Some(100_000 + n) };
     let root = blixard::engine::state::Principal::User("root".into());
