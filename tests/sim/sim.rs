@@ -54,7 +54,10 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const SAMPLE_SIZE: usize = 3;
+/// The bugs that CI injects: one each in the write path, placement, the agent and the Raft log. None of them is among
+/// the rare bugs of `finders.txt`, whose search is long once a seed has gone stale.
+const MUTANT_SAMPLE: &[Mutant] =
+    &[Mutant::EarlyAnswer, Mutant::PromiseKept, Mutant::RecordIgnored, Mutant::RaftSyncLate];
 /// Recorded logs are committed, so their size matters more than the time.
 const RECORD_ZSTD_LEVEL: i32 = 19;
 /// The status of timeout(1), which ./soak reports as incomplete.
@@ -112,9 +115,9 @@ struct Arguments {
     /// Inject each bug in turn, and fail if one goes undetected.
     #[arg(long)]
     mutants: bool,
-    /// With --mutants: inject only a few bugs, which this text chooses. ./test all passes the commit's hash.
+    /// With --mutants: inject only the fixed sample of bugs that ./test all uses.
     #[arg(long, requires = "mutants")]
-    sample: Option<String>,
+    sample: bool,
     /// Simulate a large cluster, for example voters=5,workers=200,vms=100000.
     #[arg(long)]
     scale: Option<scale::Size>,
@@ -166,7 +169,9 @@ fn dispatch(arguments: &Arguments) -> Result<ExitCode, BoxError> {
     }
     linearizability::self_test()?;
     if arguments.mutants {
-        return check_mutants(&choose_mutants(chosen, arguments.sample.as_deref()), arguments.first).map(exit_code);
+        let mut mutants = if arguments.sample { MUTANT_SAMPLE } else { Mutant::ALL }.to_vec();
+        mutants.retain(|mutant| chosen.is_none_or(|only| Scenario::of(*mutant) == only));
+        return check_mutants(&mutants, arguments.first).map(exit_code);
     }
     let time_limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let seeds = match (arguments.seeds, time_limit, mutant) {
@@ -350,17 +355,6 @@ fn print_raft_report(scenario: Scenario, seed: u64, report: &Report) {
 fn print_raft_summary(scenario: Scenario, summary: &Summary, elapsed: Duration) {
     let counts = describe_raft_counts(scenario, &summary.counts);
     println!("{} seeds in {} s, {} qualify: {counts}", summary.run, elapsed.as_secs(), summary.counted);
-}
-
-/// The bugs of one scenario or of all, or a sample of them.
-fn choose_mutants(only: Option<Scenario>, sample: Option<&str>) -> Vec<Mutant> {
-    let mut mutants = Mutant::ALL.to_vec();
-    mutants.retain(|mutant| only.is_none_or(|only| Scenario::of(*mutant) == only));
-    if let Some(sample) = sample {
-        mutants.sort_by_key(|mutant| xxhash_rust::xxh3::xxh3_64(format!("{sample} {mutant:?}").as_bytes()));
-        mutants.truncate(SAMPLE_SIZE);
-    }
-    mutants
 }
 
 /// Checks that each of these bugs is detected.
