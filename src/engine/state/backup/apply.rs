@@ -85,7 +85,10 @@ impl PlanVerb {
             }
             PlanVerb::Report { report: PlanReport::Warnings(_), .. } => RULES_VOLUME_LIFECYCLE,
             PlanVerb::Report { report: PlanReport::SavedInRound { .. } | PlanReport::UpkeepDone, .. } => RULES_SWEEPS,
-            _ => RULES_VOLUMES,
+            PlanVerb::Start(_) | PlanVerb::Cancel | PlanVerb::Pause | PlanVerb::Resume | PlanVerb::Delete => {
+                RULES_VOLUMES
+            }
+            PlanVerb::Due { .. } | PlanVerb::Report { .. } => RULES_VOLUMES,
         }
     }
 }

@@ -33,10 +33,17 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
                 VmGoals { call, state, vm: copy, stores_warnings }.add_copy(verb, conditions.key.is_some());
             }
         }
-        Command::Volume { volume, verb: VolumeVerb::Search, .. } => call.expect(Goal::Found(*volume)),
-        Command::Node { node, verb: NodeVerb::Drain, .. } => call.expect(Goal::Drained(*node)),
-        Command::Node { node, verb: NodeVerb::Leave | NodeVerb::Remove, .. } => call.expect(Goal::NodeRemoved(*node)),
-        Command::Node { node, verb: NodeVerb::UndrainAndReturn, .. } => call.expect(Goal::VmsReturned(*node)),
+        Command::Volume { volume, verb, .. } => match verb {
+            VolumeVerb::Search => call.expect(Goal::Found(*volume)),
+            // `vm_to_configure` has covered the settings of an attached volume.
+            VolumeVerb::Set(_) | VolumeVerb::Delete => {}
+        },
+        Command::Node { node, verb, .. } => match verb {
+            NodeVerb::Drain => call.expect(Goal::Drained(*node)),
+            NodeVerb::Leave | NodeVerb::Remove => call.expect(Goal::NodeRemoved(*node)),
+            NodeVerb::UndrainAndReturn => call.expect(Goal::VmsReturned(*node)),
+            NodeVerb::Promote | NodeVerb::Demote | NodeVerb::Cordon | NodeVerb::Undrain | NodeVerb::Forget => {}
+        },
         Command::Recover { node, request } => add_recoveries(call, state, *node, request),
         Command::Hostdev { name, verb: HostdevVerb::Set { .. } } if stores_warnings => {
             stored_warnings::holders_without_right(state, name).into_iter().for_each(|text| call.warn(text));
@@ -46,7 +53,35 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
                 call.expect(Goal::Run(plan.id, *task, state.seq()));
             }
         }
-        _ => {}
+        // The caller of any other command waits only for its commit.
+        Command::Init { .. } | Command::Votes { .. } | Command::SettingsSet { .. } => {}
+        Command::HistoryPrune { .. } | Command::Declare(_) | Command::Call => {}
+        Command::Risk { .. } => {}
+        Command::VmNew { .. } | Command::VmReport { .. } | Command::OperationNew(_) => {}
+        Command::Operation { .. } | Command::VmSession { .. } | Command::RecoveryReport { .. } => {}
+        Command::Upload { .. } => {}
+        Command::VolumeNew { .. } | Command::VolumeReport { .. } => {}
+        Command::Storage { .. } | Command::Plan { .. } => {}
+        Command::ImageRegister { .. } | Command::ImageForget { .. } | Command::ImageImport { .. } => {}
+        Command::ImageSetSize { .. } | Command::ImageReport { .. } | Command::ImageCopy { .. } => {}
+        Command::Catalogue { .. } | Command::ImageSetUsers { .. } | Command::ImagePrune { .. } => {}
+        Command::PoolNew { .. } | Command::PoolDelete { .. } | Command::PoolSet { .. } | Command::Ingress(_) => {}
+        Command::NodeUp { .. } | Command::NodeDown | Command::InviteNew { .. } => {}
+        Command::NodeJoin { .. } | Command::NodeRaftNew { .. } | Command::NodeReach { .. } => {}
+        Command::LeaseRenew { .. } | Command::LeaseExpire { .. } | Command::NodeSet { .. } => {}
+        Command::NodeAdapters { .. } | Command::NodeHealth { .. } | Command::NodePlatform(_) => {}
+        Command::NodeClock(_) | Command::NodeShuttingDown => {}
+        Command::Hostdev { .. } | Command::HostDevices { .. } => {}
+        Command::JobNew { .. } | Command::Job { .. } | Command::JobInput { .. } => {}
+        Command::JobReport { .. } | Command::JobsDue | Command::Routes { .. } => {}
+        Command::JobRuns { .. } | Command::Queue { .. } | Command::Adapter { .. } => {}
+        Command::JobInputStore { .. } | Command::RecallJob(_) | Command::RecallMembers { .. } => {}
+        Command::UserSet { .. } | Command::UserNew { .. } | Command::UserNewWithin { .. } => {}
+        Command::UserSetWithin { .. } | Command::UserDelete { .. } | Command::CertificateRevoke { .. } => {}
+        Command::UserChange { .. } | Command::Token { .. } | Command::External(_) => {}
+        Command::User { .. } => {}
+        Command::Secret { .. } | Command::ClusterKey { .. } | Command::HookNew { .. } => {}
+        Command::Hook { .. } | Command::Tofu { .. } => {}
     }
 }
 

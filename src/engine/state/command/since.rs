@@ -2,26 +2,28 @@
 
 use super::Command;
 use crate::ENTRY_FORMAT_MIN;
-use crate::SecretVerb;
-use crate::VolumeVerb;
 use crate::hook::HookVerb;
+use crate::hostdev::HostdevVerb;
 use crate::image::ImportReport;
 use crate::node::platform::Feature;
 use crate::rules::{
     RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_RISKS,
     RULES_SHARING, RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
 };
-use crate::{Declaration, JobReport, JobVerb, KeyVerb, ObjectKind, TokenVerb};
+use crate::{
+    AdapterVerb, Declaration, ExternalVerb, JobReport, JobVerb, KeyVerb, NodeVerb, ObjectKind, QueueVerb, SecretVerb,
+    StorageVerb, TokenVerb, UserVerb, VolumeVerb,
+};
 use blixard_util::added;
 
 impl Command {
     /// The rules that this command needs, which is also the oldest entry format that can hold it. There is no wildcard
-    /// arm, so that a new command cannot be sent to an older node by mistake.
+    /// arm, so that a new command or verb cannot be sent to an older node by mistake.
     pub fn since(&self) -> u8 {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::Risk { .. }
-            | Command::Node { verb: crate::NodeVerb::UndrainAndReturn, .. }
+            | Command::Node { verb: NodeVerb::UndrainAndReturn, .. }
             | Command::ClusterKey { verb: KeyVerb::Exported { .. } }
             | Command::Hook { verb: HookVerb::SetOwner { .. }, .. } => RULES_RISKS,
             Command::JobReport { report: JobReport::Ended { exit }, .. } if exit.has_counts() => RULES_RISKS,
@@ -34,7 +36,16 @@ impl Command {
             }
             Command::Call | Command::Recover { .. } | Command::RecoveryReport { .. } => RULES_CALLS,
             Command::VolumeReport { report: crate::VolumeReport::Kept { .. }, .. } => RULES_CALLS,
-            Command::Hostdev { .. }
+            Command::Hostdev {
+                verb:
+                    HostdevVerb::New { .. }
+                    | HostdevVerb::Add(_)
+                    | HostdevVerb::Remove { .. }
+                    | HostdevVerb::Set { .. }
+                    | HostdevVerb::Delete
+                    | HostdevVerb::Define { .. },
+                ..
+            }
             | Command::HostDevices { .. }
             | Command::Declare(Declaration::Member { kind: ObjectKind::Hostdev, .. }) => RULES_CALLS,
             Command::Secret { verb: SecretVerb::CreateForUrls { .. } | SecretVerb::SetUrlPlace { .. }, .. } => {
@@ -68,7 +79,7 @@ impl Command {
                 | Declaration::Member { kind: ObjectKind::Volume | ObjectKind::Storage | ObjectKind::Plan, .. },
             )
             | Command::NodeClock(_)
-            | Command::External(_)
+            | Command::External(ExternalVerb::Bind { .. } | ExternalVerb::LogIn(_) | ExternalVerb::EndLogins(_))
             | Command::VolumeNew { source: crate::VolumeSource::Restore, .. } => RULES_VOLUME_LIFECYCLE,
             Command::VolumeNew { changes, .. } | Command::Volume { verb: VolumeVerb::Set(changes), .. } => {
                 changes.since()
@@ -88,8 +99,19 @@ impl Command {
             Command::OperationNew(crate::OperationRequest::RestoreDisk { saved, .. }) if saved.is_trial => RULES_CALLS,
             Command::Declare(Declaration::Vm { spec, .. })
             | Command::OperationNew(crate::OperationRequest::RestoreVm { spec, .. }) => spec.since().max(RULES_VOLUMES),
-            Command::Volume { .. } | Command::VolumeReport { .. } => RULES_VOLUMES,
-            Command::Storage { .. } => RULES_VOLUMES,
+            Command::Volume { verb: VolumeVerb::Delete | VolumeVerb::Search, .. } | Command::VolumeReport { .. } => {
+                RULES_VOLUMES
+            }
+            Command::Storage {
+                verb:
+                    StorageVerb::New(_)
+                    | StorageVerb::Set(_)
+                    | StorageVerb::Delete
+                    | StorageVerb::Probed { .. }
+                    | StorageVerb::Measured(_)
+                    | StorageVerb::Forget,
+                ..
+            } => RULES_VOLUMES,
             Command::Plan { verb, .. } => verb.since(),
             Command::ImageSetUsers { .. } | Command::Declare(_) => RULES_VOLUMES,
             Command::PoolNew { settings, .. } | Command::PoolSet { changes: settings, .. }
@@ -117,7 +139,7 @@ impl Command {
             Command::UserChange { .. } => RULES_POSITIONAL,
             Command::Tofu { verb, .. } => verb.since(),
             Command::ImageCopy { damaged: true, .. } => RULES_VOLUMES,
-            Command::Token { .. } => RULES_MONITORING,
+            Command::Token { verb: TokenVerb::Issue { .. } | TokenVerb::Revoke { .. }, .. } => RULES_MONITORING,
             Command::OperationNew(_) | Command::Operation { .. } | Command::Catalogue { .. } => RULES_VOLUMES,
             Command::NodePlatform(platform)
                 if platform.shared_bytes.is_some()
@@ -135,14 +157,43 @@ impl Command {
             Command::Job { verb: JobVerb::RetryLost, .. } => RULES_RISKS,
             Command::JobInputStore { .. } => RULES_STORED_INPUT,
             Command::Upload { .. } => RULES_SWEEPS,
-            Command::Secret { .. } | Command::ClusterKey { .. } => RULES_SHARING,
-            Command::HookNew { .. } | Command::Hook { .. } => RULES_MONITORING,
+            Command::Secret {
+                verb:
+                    SecretVerb::Create
+                    | SecretVerb::Begin { .. }
+                    | SecretVerb::Append { .. }
+                    | SecretVerb::Commit { .. }
+                    | SecretVerb::Abort { .. }
+                    | SecretVerb::Rewrap { .. }
+                    | SecretVerb::Delete,
+                ..
+            }
+            | Command::ClusterKey { verb: KeyVerb::Rotate | KeyVerb::Add { .. } | KeyVerb::Held { .. } } => {
+                RULES_SHARING
+            }
+            Command::HookNew { .. }
+            | Command::Hook {
+                verb:
+                    HookVerb::Set(_)
+                    | HookVerb::Test
+                    | HookVerb::Retry
+                    | HookVerb::Pause
+                    | HookVerb::Resume
+                    | HookVerb::Purge
+                    | HookVerb::Delete
+                    | HookVerb::Delivered { .. }
+                    | HookVerb::Failed { .. },
+                ..
+            } => RULES_MONITORING,
             Command::ImageReport { report: ImportReport::Ready { container: Some(_), .. }, .. } => {
                 RULES_VOLUME_LIFECYCLE
             }
             Command::NodeShuttingDown => RULES_SWEEPS,
             Command::ImageReport { report: ImportReport::Unchanged, .. } => RULES_SWEEPS,
-            Command::ImagePrune { .. } | Command::User { .. } => RULES_CALLS,
+            Command::ImagePrune { .. }
+            | Command::User {
+                verb: UserVerb::Disable | UserVerb::Enable | UserVerb::RevokeCertificates { .. }, ..
+            } => RULES_CALLS,
             Command::ImageImport { request, .. } => request.since(),
             Command::ImageSetSize { .. } | Command::ImageReport { .. } | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
             Command::NodeUp { .. }
@@ -160,19 +211,39 @@ impl Command {
             | Command::NodeJoin { .. }
             | Command::NodeRaftNew { .. }
             | Command::NodeReach { .. }
-            | Command::Node { .. }
+            | Command::Node {
+                verb:
+                    NodeVerb::Promote
+                    | NodeVerb::Demote
+                    | NodeVerb::Remove
+                    | NodeVerb::Cordon
+                    | NodeVerb::Drain
+                    | NodeVerb::Undrain
+                    | NodeVerb::Leave
+                    | NodeVerb::Forget,
+                ..
+            }
             | Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }
             | Command::NodeSet { .. }
-            | Command::Job { .. }
+            | Command::Job { verb: JobVerb::Go | JobVerb::Cancel | JobVerb::Retry | JobVerb::Delete, .. }
             | Command::JobInput { .. }
             | Command::JobReport { .. }
             | Command::JobsDue
             | Command::Routes { .. }
             | Command::JobRuns { .. }
-            | Command::Queue { .. }
+            | Command::Queue {
+                verb:
+                    QueueVerb::Set(_)
+                    | QueueVerb::Pause
+                    | QueueVerb::Resume
+                    | QueueVerb::Purge
+                    | QueueVerb::Retry
+                    | QueueVerb::Delete,
+                ..
+            }
             | Command::NodeAdapters { .. }
-            | Command::Adapter { .. }
+            | Command::Adapter { verb: AdapterVerb::Disable { .. } | AdapterVerb::Enable { .. }, .. }
             | Command::Votes { .. } => ENTRY_FORMAT_MIN,
         }
     }

@@ -162,15 +162,21 @@ pub struct UpdateOptions {
 
 impl VmVerb {
     pub(crate) fn permission(&self) -> Permission {
-        use VmVerb::{Kill, Pause, Restart, Resume, Snapshot, Start, Stop};
         match self {
-            // A snapshot of another origin could rotate older ones away.
-            Start | Stop { .. } | Kill | Restart | Pause | Resume | Snapshot { origin: SnapshotOrigin::User, .. } => {
-                Permission::Use
-            }
-            VmVerb::Suspend | VmVerb::SnapshotMemory { .. } | VmVerb::ShutDown { .. } => Permission::Use,
+            VmVerb::Start | VmVerb::Restart | VmVerb::Pause | VmVerb::Resume | VmVerb::Suspend => Permission::Use,
+            VmVerb::Stop { .. } | VmVerb::ShutDown { .. } | VmVerb::Kill => Permission::Use,
             VmVerb::AwaitShare { .. } | VmVerb::ForgetShare { .. } => Permission::Use,
-            _ => Permission::Control,
+            VmVerb::Snapshot { origin: SnapshotOrigin::User, .. } | VmVerb::SnapshotMemory { .. } => Permission::Use,
+            // A snapshot of another origin could rotate older ones away.
+            VmVerb::Snapshot { .. } => Permission::Control,
+            VmVerb::Delete | VmVerb::DeleteWithVolumes | VmVerb::ForceDelete { .. } => Permission::Control,
+            VmVerb::Set { .. } | VmVerb::Address { .. } => Permission::Control,
+            VmVerb::Userdata { .. } | VmVerb::Device(_) => Permission::Control,
+            VmVerb::Revert { .. } | VmVerb::RemoveSnapshot { .. } => Permission::Control,
+            VmVerb::Clone { .. } | VmVerb::CloneCurrent { .. } | VmVerb::Fork { .. } => Permission::Control,
+            VmVerb::Migrate { .. } | VmVerb::MigrateCancel | VmVerb::Move { .. } => Permission::Control,
+            VmVerb::PlaceDisk | VmVerb::BlankDisk | VmVerb::UndoRecovery { .. } => Permission::Control,
+            VmVerb::Update { .. } | VmVerb::Rollback => Permission::Control,
         }
     }
 
@@ -197,7 +203,16 @@ impl VmVerb {
             VmVerb::Clone { with_image: true, .. } => RULES_SWEEPS,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Migrate { .. } | VmVerb::MigrateCancel => RULES_MIGRATION,
-            VmVerb::Device(_) | VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
+            VmVerb::Device(
+                DeviceVerb::Attach { .. }
+                | DeviceVerb::Detach { .. }
+                | DeviceVerb::AddNic(_)
+                | DeviceVerb::RemoveNic { .. }
+                | DeviceVerb::SetNic { .. }
+                | DeviceVerb::Eject { .. }
+                | DeviceVerb::Insert { .. },
+            ) => RULES_VOLUMES,
+            VmVerb::Move { .. } | VmVerb::BlankDisk | VmVerb::CloneCurrent { .. } => RULES_VOLUMES,
             VmVerb::Suspend | VmVerb::SnapshotMemory { .. } => RULES_VOLUMES,
             VmVerb::Fork { changes, .. } => changes.since().max(RULES_VOLUMES),
             VmVerb::Address { .. } => RULES_POSITIONAL,

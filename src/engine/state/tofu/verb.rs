@@ -104,7 +104,10 @@ impl TofuVerb {
                 RULES_VOLUMES
             }
             TofuVerb::DeleteLocked { .. } => RULES_VOLUMES,
-            _ => RULES_HISTORY,
+            TofuVerb::Remove | TofuVerb::Accept(_) | TofuVerb::DeleteState => RULES_HISTORY,
+            TofuVerb::Lock { .. } | TofuVerb::Unlock { .. } | TofuVerb::ForceUnlock => RULES_HISTORY,
+            TofuVerb::Append { .. } | TofuVerb::Abort { .. } | TofuVerb::Write(_) => RULES_HISTORY,
+            TofuVerb::Rewrap { .. } | TofuVerb::Damaged { .. } => RULES_HISTORY,
         }
     }
 
