@@ -1,5 +1,6 @@
 //! How a VM boots on this host: its kernel or firmware, its CPU, and its pinned machine type.
 
+use super::start_error::StartError;
 use crate::AgentShared;
 use crate::images::ContainerNeeds;
 use crate::volumes::Volumes;
@@ -13,16 +14,17 @@ use blixard_engine_state::vm::needs_supervisor;
 use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
 
-pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, HypervisorError> {
+pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, StartError> {
     let Some(image) = vm.boot.image.as_ref().filter(|_| vm.boot.has_firmware()) else {
         let image = if vm.boot.is_container() {
-            container_kernel(shared, vm).await?
+            container_kernel(shared, vm).await
         } else {
-            shared.images.read(&vm.spec.image).await?
+            shared.images.read(&vm.spec.image).await
         };
-        return Ok(Boot::Kernel(KernelBoot { kernel: image.kernel, initrd: image.initrd, cmdline: image.cmdline }));
+        let JobBootImage { kernel, initrd, cmdline } = image.map_err(StartError::ReadKernel)?;
+        return Ok(Boot::Kernel(KernelBoot { kernel, initrd, cmdline }));
     };
-    let volume = shared.volumes.locate(&vm.disk()).map_err(|error| HypervisorError::Transient(error.to_string()))?;
+    let volume = shared.volumes.locate(&vm.disk()).map_err(StartError::LocateDisk)?;
     let is_uefi = vm.spec.firmware.unwrap_or(image.firmware) == Firmware::Uefi;
     let uefi_vars = is_uefi.then(|| VarStore::File(volume.companion_path(Companion::UefiVars)));
     Ok(Boot::Firmware {
@@ -68,12 +70,6 @@ async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage,
         kernel.cmdline += " blixard.service";
     }
     Ok(kernel)
-}
-
-/// `newest` is the hypervisor's newest machine type. The VM's volume must be active.
-pub(super) async fn machine_type(volumes: &Volumes, vm: &Vm, newest: String) -> Result<String, HypervisorError> {
-    let failed = |error| format!("cannot create its machine-type file: {error}; fix that, then start the vm");
-    volumes.pin_machine_type(vm, newest).await.map_err(failed).map_err(HypervisorError::Transient)
 }
 
 pub(super) fn cpu(hypervisor: &dyn Hypervisor, state: &State, vm: &Vm) -> Option<CpuSpec> {

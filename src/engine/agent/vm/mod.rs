@@ -16,5 +16,6 @@ pub(super) mod resume;
 pub(super) mod seed;
 pub(crate) mod service;
 pub(super) mod start;
+mod start_error;
 pub(crate) mod storage_move;
 pub(super) mod teardown;

@@ -1,14 +1,14 @@
-//! A start that loads saved memory. It leaves the guest paused, and a fork with its links down.
+//! Resume: a start that loads saved memory. The guest stays paused, and a fork has its links down.
 
 use super::hardware::Hardware;
-use super::start::{self, StartPlan};
+use super::start::{self, Launched, StartPlan};
+use super::start_error::StartError;
 use super::teardown::{SearchScope, kill_processes, release};
 use crate::AgentShared;
 use crate::operations::memory;
 use crate::operations::memory::MemoryStream;
 use crate::volumes::Volumes;
 use blixard_engine_hypervisor::qemu::Template;
-use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec};
 use blixard_engine_state::{DiskKey, Resume, ResumeCause, Vm};
 use blixard_engine_volumes::{Result, VolumeError};
 use blixard_util::{blocking, failpoint};
@@ -17,7 +17,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// It exists while a fork that uses it does. With None, each of them loads all memory.
+/// The memory that the forks of one snapshot share while any of them exists. With None, each fork loads all memory.
 pub(crate) type SharedTemplate = OnceCell<Option<(Hardware, Template)>>;
 
 /// Like [`start::start`].
@@ -28,13 +28,13 @@ pub(super) async fn start(
     template: Option<&SharedTemplate>,
     plan: StartPlan,
     cancelled: impl Future<Output = ()>,
-) -> std::result::Result<Option<(LaunchSpec, Arc<dyn Instance>)>, HypervisorError> {
+) -> std::result::Result<Launched, StartError> {
     let mut cancelled = pin!(cancelled);
     let (plan, stream) = tokio::select! {
-        prepared = prepare(shared, vm, from, template, plan) => prepared.map_err(|error| explain(from, error))?,
-        () = &mut cancelled => return Ok(None),
+        prepared = prepare(shared, vm, from, template, plan) => prepared.map_err(|error| load_error(from, error))?,
+        () = &mut cancelled => return Err(StartError::Cancelled),
     };
-    let Some((machine, instance)) = start::start(shared, plan, &mut cancelled).await? else { return Ok(None) };
+    let Launched { machine, instance } = start::start(shared, plan, &mut cancelled).await?;
     let load = async {
         let loaded = instance.load_memory(stream.to_load()?).await;
         // Damage comes first, because it explains a failure to load.
@@ -47,25 +47,23 @@ pub(super) async fn start(
     };
     let error = tokio::select! {
         loaded = load => match loaded {
-            Ok(()) => return Ok(Some((machine, instance))),
-            Err(error) => Some(explain(from, error)),
+            Ok(()) => return Ok(Launched { machine, instance }),
+            Err(error) => load_error(from, error),
         },
-        () = cancelled => None,
+        () = cancelled => StartError::Cancelled,
     };
-    kill_processes(shared, machine.vm, Some(&instance.record()), SearchScope::Known)
-        .await
-        .map_err(|error| HypervisorError::Transient(error.to_string()))?;
+    let killed = kill_processes(shared, machine.vm, Some(&instance.record()), SearchScope::Known).await;
+    killed.map_err(StartError::KillProcesses)?;
     release(shared, machine.vm).await;
-    error.map_or(Ok(None), Err)
+    Err(error)
 }
 
-fn explain(from: &Resume, error: VolumeError) -> HypervisorError {
+fn load_error(from: &Resume, cause: VolumeError) -> StartError {
     let remedy = match from.cause {
         ResumeCause::Suspend => "'resume' tries again; 'kill' discards it, and 'start' then boots the disk",
         ResumeCause::Revert | ResumeCause::Fork(_) => "'start' boots the disk",
     };
-    let message = format!("its saved memory cannot be loaded: {error}; {remedy}");
-    if error.is_unfinished() { HypervisorError::Transient(message) } else { HypervisorError::Permanent(message) }
+    StartError::LoadMemory { cause, remedy }
 }
 
 /// Returns the plan for the saved hardware, and the stream to load.

@@ -50,6 +50,11 @@ impl Power {
         )
     }
 
+    /// True until the start of this generation has been reported, stopped or replaced.
+    pub fn is_starting_generation(&self, generation: u64) -> bool {
+        self.generation == generation && self.actual == ActualState::Starting
+    }
+
     /// The kind of its error, if that is a condition.
     pub fn condition(&self) -> Option<ConditionKind> {
         self.error.as_ref()?.condition()

@@ -5,11 +5,12 @@ use super::{VmActor, with_timeout};
 use crate::network;
 use crate::vm::decide::assumed_vcpu_state;
 use crate::vm::resume;
-use crate::vm::start::{plan, start};
+use crate::vm::start::{Launched, plan, start};
+use crate::vm::start_error::StartError;
 use crate::vm::teardown::{SearchScope, remove_record};
 use blixard_engine::condition::Condition;
 use blixard_engine_hypervisor::{HypervisorError, Instance, LaunchSpec, VcpuState, is_disk_locked};
-use blixard_engine_state::{ActualState, State, Vm, VmReport};
+use blixard_engine_state::{State, Vm, VmReport};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -25,66 +26,68 @@ impl VmActor {
         let planned = plan(&self.shared, &state, vm, lease_epoch);
         drop(state);
         let template = vm.power.template().and(vm.power.fork_source()).map(|source| self.shared.templates.of(source));
-        let started = match planned {
-            Ok(plan) => {
-                let generation = vm.power.generation;
-                let cancelled = self.wait_until(move |vm| {
-                    vm.power.generation != generation || vm.power.actual != ActualState::Starting
-                });
-                match &vm.power.resume {
-                    Some(from) => {
-                        Box::pin(resume::start(&self.shared, vm, from, template.as_deref(), plan, cancelled)).await
-                    }
-                    None => start(&self.shared, plan, cancelled).await,
-                }
-            }
-            Err(error) => Err(error),
+        let plan = match planned {
+            Ok(plan) => plan,
+            Err(error) => return self.handle_start_error(vm, error, stop).await,
         };
-        match started {
-            Ok(Some((machine, instance))) => {
-                let pid = instance.record().pid;
-                self.take_ownership(&machine, instance).await;
-                self.owned.iter_mut().for_each(|owned| owned.template = template.clone());
-                self.clear_condition().await?;
-                self.report_hardware().await?;
-                self.report(vm.power.generation, VmReport::Started { pid }).await
-            }
-            // The cancelled start may have left a process. Kill it, or the next step would report an exit while it
-            // still runs.
-            Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
-            Err(HypervisorError::NoLease) => {
-                // The start is retried once the lease is held, if the VM is still placed here.
-                blixard_util::info!(vm = %self.id, generation = vm.power.generation, "the lease expired before the vm started");
-                self.clean_up_failed_start(stop).await.map(drop)
-            }
-            Err(error) if is_disk_locked(&error) && vm.volume.shared_storage.is_some() => {
-                blixard_util::info!(vm = %self.id, %error, "the disk is locked");
-                if self.clean_up_failed_start(stop).await? {
-                    self.set_condition(Condition::DiskLocked).await?;
-                    self.wait_to_retry(stop).await;
-                }
-                if !self.should_keep_running(vm.power.generation) {
-                    self.clear_condition().await?;
-                }
-                Ok(())
-            }
-            Err(error) => {
-                let may_retry = !matches!(error, HypervisorError::Permanent(_));
-                let message = match error {
-                    HypervisorError::Gone => {
-                        "the vm exited immediately after starting; check its log, then start it again".to_owned()
-                    }
-                    other => other.to_string(),
-                };
-                blixard_util::warn!(vm = %self.id, generation = vm.power.generation, %message, "failed to start");
-                // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
-                // at its next start.
-                if !vm.has_local_disk() && !self.clean_up_failed_start(stop).await? {
-                    return Ok(());
-                }
-                self.report(vm.power.generation, VmReport::Failed { message, may_retry }).await
-            }
+        let generation = vm.power.generation;
+        let cancelled = self.wait_until(move |vm| !vm.power.is_starting_generation(generation));
+        let started = match &vm.power.resume {
+            Some(from) => Box::pin(resume::start(&self.shared, vm, from, template.as_deref(), plan, cancelled)).await,
+            None => start(&self.shared, plan, cancelled).await,
+        };
+        let Launched { machine, instance } = match started {
+            Ok(launched) => launched,
+            Err(error) => return self.handle_start_error(vm, error, stop).await,
+        };
+
+        let pid = instance.record().pid;
+        self.take_ownership(&machine, instance).await;
+        if let Some(owned) = &mut self.owned {
+            owned.template = template.clone();
         }
+        self.clear_condition().await?;
+        self.report_hardware().await?;
+        self.report(generation, VmReport::Started { pid }).await
+    }
+
+    /// Cleans up after a start, and reports its failure unless the actor will try the same generation again.
+    async fn handle_start_error(&mut self, vm: &Vm, error: StartError, stop: &CancellationToken) -> Result<(), String> {
+        let generation = vm.power.generation;
+        // A cancelled start may have left a process. Kill it, or the next step would report an exit while it runs.
+        if matches!(error, StartError::Cancelled) {
+            return self.clean_up_failed_start(stop).await.map(drop);
+        }
+        // The start is retried once the lease is held, if the VM is still placed here.
+        if error.hypervisor_error() == Some(&HypervisorError::NoLease) {
+            blixard_util::info!(vm = %self.id, generation, "the lease expired before the vm started");
+            return self.clean_up_failed_start(stop).await.map(drop);
+        }
+        // A process on another node may still hold the lock of a shared disk.
+        if is_disk_locked(&error) && vm.volume.shared_storage.is_some() {
+            blixard_util::info!(vm = %self.id, %error, "the disk is locked");
+            if self.clean_up_failed_start(stop).await? {
+                self.set_condition(Condition::DiskLocked).await?;
+                self.wait_to_retry(stop).await;
+            }
+            if !self.should_keep_running(generation) {
+                self.clear_condition().await?;
+            }
+            return Ok(());
+        }
+
+        let message = if error.hypervisor_error() == Some(&HypervisorError::Gone) {
+            "the vm exited immediately after starting; check its log, then start it again".to_owned()
+        } else {
+            error.to_string()
+        };
+        blixard_util::warn!(vm = %self.id, generation, %message, "failed to start");
+        // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers at its
+        // next start.
+        if !vm.has_local_disk() && !self.clean_up_failed_start(stop).await? {
+            return Ok(());
+        }
+        self.report(generation, VmReport::Failed { message, may_retry: error.may_retry() }).await
     }
 
     pub(super) async fn take_ownership(&mut self, machine: &LaunchSpec, instance: Arc<dyn Instance>) {

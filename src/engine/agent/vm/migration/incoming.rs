@@ -7,7 +7,7 @@ use crate::AgentShared;
 use crate::operations::transfer::receive_frozen;
 use crate::vm::devices::Backend;
 use crate::vm::seed::Seed;
-use crate::vm::start::{plan, start};
+use crate::vm::start::{Launched, plan, start};
 use blixard_engine_host::HostError;
 use blixard_engine_hypervisor::{Channel, ConsoleLog, Instance, LaunchSpec, MigrationChannels};
 use blixard_engine_state::operation::as_running;
@@ -163,15 +163,16 @@ impl Receiver<'_> {
         let vm = self.vm_in(&state);
         let planned = plan(self.shared, &state, &vm, lease_epoch);
         drop(state);
-        let mut plan = planned.and_then(|plan| offer.hardware.apply(&vm, plan)).map_err(|error| error.to_string())?;
+        let plan = planned.map_err(|error| error.to_string())?;
+        let mut plan = offer.hardware.apply(&vm, plan).map_err(|error| error.to_string())?;
         plan.machine.migration_epoch = self.id;
         for device in &mut plan.devices {
             if let Backend::Seed(planned) = &mut device.backend {
                 *planned = Seed::Copied(std::mem::take(&mut seed));
             }
         }
-        let started = start(self.shared, plan, std::future::pending()).await.map_err(|error| error.to_string())?;
-        let (machine, instance) = started.ok_or("the launch was cancelled")?;
+        let started = start(self.shared, plan, std::future::pending()).await;
+        let Launched { machine, instance } = started.map_err(|error| error.to_string())?;
         if machine.devices.tap().is_some() != has_tap {
             return Err("only one of the two nodes uses user-mode networking; run both daemons as root".to_owned());
         }
