@@ -1,5 +1,5 @@
-//! The VM reconciler: wakes or starts the actor of each VM that has changed. At startup it also removes the orphans
-//! that previous runs left.
+//! The VM reconciler: a level-triggered control loop that wakes or starts the actor of each VM that has changed. At
+//! startup it also removes the orphans that previous runs left.
 
 use super::actor::VmActor;
 use super::resources::Resource;
@@ -9,14 +9,14 @@ use crate::stop_order::StopOrder;
 use crate::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
 use blixard_engine::condition::Condition;
 use blixard_engine_state::{
-    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, Power, State, Vm, VmId,
+    ActualState, Command, DesiredState, DiskJob, DiskMove, NodeId, ObjectKind, State, Vm, VmId,
 };
 use blixard_util::supervisor::RestartPolicy;
 use futures::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) enum ActorSlot {
     /// The actor is running, and this wakes it.
     Running(Arc<Notify>),
-    /// The actor failed too often. It is restarted only when the VM's goal changes.
+    /// The actor failed too often, and is restarted only when the VM's goal changes.
     GivenUp {
         /// The name of its task.
         task: String,
@@ -49,66 +49,60 @@ pub(crate) struct VmGoal {
 
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
-        let is_ending = matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting);
-        let Power { desired, generation, node, .. } = vm.power;
-        let migration = vm.operations.migration().map(|migration| migration.id);
         VmGoal {
-            desired,
-            generation,
+            desired: vm.power.desired,
+            generation: vm.power.generation,
             stop_grace_ms: vm.power.run.stop_grace_ms,
-            is_ending,
-            node,
+            is_ending: matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting),
+            node: vm.power.node,
             disk: vm.operations.disk_move(),
             disk_job: vm.operations.disk_job(),
-            migration,
+            migration: vm.operations.migration().map(|migration| migration.id),
         }
     }
 }
 
-/// Does an actor have anything to do or watch?
+/// Whether an actor on this node has anything to do or watch for the VM.
 fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
-    let is_retried = vm.power.actual == ActualState::Failed && vm.power.retries.due_ms.is_some();
+    let this_node = shared.options.node;
+    if vm.operations.migration_target() == Some(this_node) {
+        return true;
+    }
+    if vm.power.node != Some(this_node) {
+        return false;
+    }
+    let awaits_retry = vm.power.actual == ActualState::Failed && vm.power.retries.due_ms.is_some();
     let has_disk_work = vm.operations.disk_move().is_some() || vm.operations.disk_job().is_some();
-    let needs = vm.power.is_active() || vm.power.actual == ActualState::Deleting || is_retried || has_disk_work;
-    needs && vm.power.node == Some(shared.options.node) || vm.operations.migration_target() == Some(shared.options.node)
+    vm.power.is_active() || vm.power.actual == ActualState::Deleting || awaits_retry || has_disk_work
 }
 
 /// Starts two tasks: one watches the state, and one retries the release of leftovers.
 pub(crate) fn start(shared: &Arc<AgentShared>) -> Result<(), String> {
-    // A weak reference, because the supervisor owns the tasks and the shared state refers to the supervisor.
-    let weak = Arc::downgrade(shared);
-    let follow = move |stop: CancellationToken| {
-        let shared = weak.upgrade();
-        async move {
-            match shared {
-                Some(shared) => follow(&shared, &stop).await,
-                None => Ok(()),
-            }
-        }
-    };
     let Some(supervisor) = shared.supervisor.upgrade() else { return Ok(()) };
-    supervisor.start("reconciler", RestartPolicy::VITAL, follow)?;
+    // The references are weak, because the supervisor owns the tasks and the shared state refers to the supervisor.
     let weak = Arc::downgrade(shared);
-    let retry = move |stop: CancellationToken| {
-        let shared = weak.upgrade();
-        async move {
-            let Some(shared) = shared else { return Ok(()) };
-            loop {
-                let retry_due = async {
-                    shared.leftovers.wait_until_any().await;
-                    tokio::time::sleep(HOST_RETRY_DELAY).await;
-                };
-                if stop.run_until_cancelled(retry_due).await.is_none() {
-                    return Ok(());
-                }
-                shared.leftovers.retry(&shared.host).await;
-            }
-        }
-    };
-    supervisor.start("leftovers", RestartPolicy::VITAL, retry)
+    supervisor.start("reconciler", RestartPolicy::VITAL, move |stop| watch_state(weak.clone(), stop))?;
+    let weak = Arc::downgrade(shared);
+    supervisor.start("leftovers", RestartPolicy::VITAL, move |stop| retry_leftovers(weak.clone(), stop))
 }
 
-async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(), String> {
+async fn retry_leftovers(shared: Weak<AgentShared>, stop: CancellationToken) -> Result<(), String> {
+    let Some(shared) = shared.upgrade() else { return Ok(()) };
+    loop {
+        let retry_due = async {
+            shared.leftovers.wait_until_any().await;
+            tokio::time::sleep(HOST_RETRY_DELAY).await;
+        };
+        if stop.run_until_cancelled(retry_due).await.is_none() {
+            return Ok(());
+        }
+        shared.leftovers.retry(&shared.host).await;
+    }
+}
+
+/// Compares each new state with the last one. The first comparison is with an empty state, so it covers every VM.
+async fn watch_state(shared: Weak<AgentShared>, stop: CancellationToken) -> Result<(), String> {
+    let Some(shared) = shared.upgrade() else { return Ok(()) };
     let mut changes = shared.engine.coalesced_changes();
     let mut known = Arc::new(State::new());
     let mut saved_order = StopOrder::read(&shared.options.data_dir);
@@ -117,43 +111,20 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
         let state = shared.engine.state();
         for change in state.vms.changed_since(&known.vms) {
             match change {
-                (before, Some(vm)) => {
-                    wake(shared, vm)?;
-                    shared.disk_writes.take_over(before.map(AsRef::as_ref), vm).map_err(|error| error.to_string())?;
-                    let this_node = Some(shared.options.node);
-                    let nodes = |vm: &Vm| {
-                        [
-                            vm.power.node,
-                            vm.disk_node(),
-                            vm.operations.migration_target(),
-                            vm.operations.recovery_target_of(None),
-                        ]
-                    };
-                    let has_moved = |before: &Arc<Vm>| nodes(before).contains(&this_node) && nodes(before) != nodes(vm);
-                    if vm.power.node != this_node && before.is_some_and(has_moved) {
-                        on_vm_left(shared, vm.id)?;
-                    }
-                }
-                // A running actor notices the deletion and exits. The VM may also have left this node earlier, leaving
-                // its only disk here.
-                (Some(vm), None) => {
-                    on_vm_deleted(shared, vm.id);
-                    // The marker of a disk outlives a directory that was lost.
-                    if shared.records.vm_dir(vm.id.0).exists() || shared.volumes.has_local_marker(vm.id) {
-                        on_vm_left(shared, vm.id)?;
-                    }
-                }
+                (before, Some(vm)) => on_vm_changed(&shared, before.map(AsRef::as_ref), vm)?,
+                (Some(vm), None) => on_vm_deleted(&shared, vm.id)?,
                 (None, None) => {}
             }
         }
-        for vm in handed_over(&known, &state, shared.options.node) {
-            on_vm_left(shared, vm)?;
+        for vm in vms_with_released_disks(&known, &state, shared.options.node) {
+            start_cleanup_actor(&shared, vm)?;
         }
         for pool in deleted_pools(&known, &state) {
             shared.leftovers.release(&Resource::Bridge(pool), &shared.host).await;
         }
-        if [ObjectKind::Vm, ObjectKind::User].into_iter().any(|kind| known.directory(kind) != state.directory(kind)) {
-            save_stop_order(shared, &state, &mut saved_order);
+        let has_changed = |kind| known.directory(kind) != state.directory(kind);
+        if has_changed(ObjectKind::Vm) || has_changed(ObjectKind::User) {
+            save_stop_order(&shared, &state, &mut saved_order);
         }
         known = state;
         tokio::select! {
@@ -161,6 +132,37 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
             changed = changes.changed() => changed?,
         }
     }
+}
+
+fn on_vm_changed(shared: &Arc<AgentShared>, before: Option<&Vm>, vm: &Vm) -> Result<(), String> {
+    wake_or_start_actor(shared, vm)?;
+    shared.disk_writes.take_over(before, vm).map_err(|error| error.to_string())?;
+    if before.is_some_and(|before| may_have_left(shared.options.node, before, vm)) {
+        start_cleanup_actor(shared, vm.id)?;
+    }
+    Ok(())
+}
+
+/// Whether the change may have made some of the VM's files on `node` obsolete.
+fn may_have_left(node: NodeId, before: &Vm, after: &Vm) -> bool {
+    if after.power.node == Some(node) {
+        return false;
+    }
+    let former_nodes = nodes_with_files(before);
+    former_nodes.contains(&Some(node)) && former_nodes != nodes_with_files(after)
+}
+
+fn nodes_with_files(vm: &Vm) -> [Option<NodeId>; 4] {
+    [vm.power.node, vm.disk_node(), vm.operations.migration_target(), vm.operations.recovery_target_of(None)]
+}
+
+fn on_vm_deleted(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
+    dismiss_actor(shared, id);
+    // The VM may have left this node earlier, without its only disk. A disk's marker outlives a lost directory.
+    if shared.records.vm_dir(id.0).exists() || shared.volumes.has_local_marker(id) {
+        start_cleanup_actor(shared, id)?;
+    }
+    Ok(())
 }
 
 fn save_stop_order(shared: &AgentShared, state: &State, saved: &mut StopOrder) {
@@ -175,7 +177,7 @@ fn save_stop_order(shared: &AgentShared, state: &State, saved: &mut StopOrder) {
 }
 
 /// The VMs whose directories on this node are no longer needed for their old disks.
-fn handed_over(before: &State, now: &State, node: NodeId) -> Vec<VmId> {
+fn vms_with_released_disks(before: &State, now: &State, node: NodeId) -> Vec<VmId> {
     let mut vms = Vec::new();
     for volume in before.volumes.all_kept().filter(|volume| volume.node == Some(node)) {
         if let Some(former) = volume.former_disk()
@@ -188,7 +190,7 @@ fn handed_over(before: &State, now: &State, node: NodeId) -> Vec<VmId> {
     vms
 }
 
-/// The pools that were deleted or moved to a host's bridge. They had no running VMs, so their bridges have no taps.
+/// The pools that were deleted or moved to a host's bridge. Such a pool had no running VMs, so its bridge has no taps.
 fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
     if before.directory(ObjectKind::Pool) == now.directory(ObjectKind::Pool) {
         return Vec::new();
@@ -210,8 +212,8 @@ pub(crate) fn wake_all(shared: &AgentShared) {
     }
 }
 
-/// Handles the deletion of a VM.
-fn on_vm_deleted(shared: &AgentShared, id: VmId) {
+/// Ends the actor of a deleted VM. A running actor exits by itself once it is woken.
+fn dismiss_actor(shared: &AgentShared, id: VmId) {
     let mut actors = actors(shared);
     match actors.get(&id) {
         Some(ActorSlot::Running(changed)) => changed.notify_one(),
@@ -221,12 +223,12 @@ fn on_vm_deleted(shared: &AgentShared, id: VmId) {
 }
 
 /// Starts an actor to clean up after a VM that has left this node.
-fn on_vm_left(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
+fn start_cleanup_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     let mut actors = actors(shared);
     match actors.get(&id) {
         Some(ActorSlot::Running(_)) => return Ok(()),
         Some(ActorSlot::GivenUp { task, .. }) => {
-            shared.supervisor.upgrade().iter().for_each(|supervisor| supervisor.forget(task));
+            forget_task(shared, task);
             actors.remove(&id);
         }
         None => {}
@@ -236,7 +238,7 @@ fn on_vm_left(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
 }
 
 /// Wakes the VM's actor, or starts one if it needs one.
-fn wake(shared: &Arc<AgentShared>, vm: &Vm) -> Result<(), String> {
+fn wake_or_start_actor(shared: &Arc<AgentShared>, vm: &Vm) -> Result<(), String> {
     let mut actors = actors(shared);
     match actors.get(&vm.id) {
         Some(ActorSlot::Running(changed)) => {
@@ -245,7 +247,7 @@ fn wake(shared: &Arc<AgentShared>, vm: &Vm) -> Result<(), String> {
         }
         Some(ActorSlot::GivenUp { goal, .. }) if *goal == VmGoal::of(vm) => return Ok(()),
         Some(ActorSlot::GivenUp { task, .. }) => {
-            shared.supervisor.upgrade().iter().for_each(|supervisor| supervisor.forget(task));
+            forget_task(shared, task);
             actors.remove(&vm.id);
         }
         None => {}
@@ -254,37 +256,19 @@ fn wake(shared: &Arc<AgentShared>, vm: &Vm) -> Result<(), String> {
     if needs_actor(shared, vm) { start_actor(shared, vm.id) } else { Ok(()) }
 }
 
+fn forget_task(shared: &AgentShared, task: &str) {
+    if let Some(supervisor) = shared.supervisor.upgrade() {
+        supervisor.forget(task);
+    }
+}
+
 fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     let Some(supervisor) = shared.supervisor.upgrade() else { return Ok(()) };
     let changed = Arc::new(Notify::new());
     actors(shared).insert(id, ActorSlot::Running(changed.clone()));
-    let weak = Arc::downgrade(shared);
     let last_goal = Arc::new(Mutex::new(None));
-    let task_goal = last_goal.clone();
-    let start = move |stop: CancellationToken| {
-        let (shared, changed, task_goal) = (weak.upgrade(), changed.clone(), task_goal.clone());
-        async move {
-            let Some(shared) = shared else { return Ok(()) };
-            loop {
-                let goal = shared.engine.state().vms.get(id).map(|vm| VmGoal::of(vm));
-                *task_goal.lock() = goal;
-                VmActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
-                // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
-                // one.
-                let mut actors = actors(&shared);
-                let state = shared.engine.state();
-                // A change during a cleanup may have made a disk obsolete that the cleanup has kept.
-                let has_changed = changed.notified().now_or_never().is_some();
-                let has_work = |vm: &Arc<Vm>| {
-                    needs_actor(&shared, vm) || has_changed && vm.power.node != Some(shared.options.node)
-                };
-                if stop.is_cancelled() || !state.vms.get(id).map_or(has_changed, has_work) {
-                    actors.remove(&id);
-                    return Ok(());
-                }
-            }
-        }
-    };
+    let (weak, task_goal) = (Arc::downgrade(shared), last_goal.clone());
+    let start = move |stop| run_actor(weak.clone(), id, changed.clone(), task_goal.clone(), stop);
     // Each task gets a unique name, because its predecessor may not have finished exiting.
     let index = shared.actors_created.fetch_add(1, Ordering::Relaxed);
     let task = format!("vm/{id}/{index}");
@@ -302,6 +286,37 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     started
 }
 
+/// Runs the VM's actor until it has no work left. `last_goal` tells [`give_up`] at which goal the actor has failed.
+async fn run_actor(
+    shared: Weak<AgentShared>,
+    id: VmId,
+    changed: Arc<Notify>,
+    last_goal: Arc<Mutex<Option<VmGoal>>>,
+    stop: CancellationToken,
+) -> Result<(), String> {
+    let Some(shared) = shared.upgrade() else { return Ok(()) };
+    loop {
+        let goal = shared.engine.state().vms.get(id).map(|vm| VmGoal::of(vm));
+        *last_goal.lock() = goal;
+        VmActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
+
+        // `wake_or_start_actor` takes the same lock, so a change either wakes this actor, or finds none and starts one.
+        let mut actors = actors(&shared);
+        let state = shared.engine.state();
+        let has_changed = changed.notified().now_or_never().is_some();
+        // A change during a cleanup may have made a disk obsolete that the cleanup has kept.
+        let has_work = match state.vms.get(id) {
+            Some(vm) if vm.power.node == Some(shared.options.node) => needs_actor(&shared, vm),
+            Some(vm) => needs_actor(&shared, vm) || has_changed,
+            None => has_changed,
+        };
+        if stop.is_cancelled() || !has_work {
+            actors.remove(&id);
+            return Ok(());
+        }
+    }
+}
+
 /// Handles an actor that has failed too often. The VM keeps running, and its status shows the failure. If the goal has
 /// changed since the actor's last pass started, a new actor is started instead.
 async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot>, failure: String) {
@@ -311,8 +326,8 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
         None => drop(actors(shared).remove(&id)),
     }
     let state = shared.engine.state();
-    let Some(vm) = state.vms.get(id) else { return on_vm_deleted(shared, id) };
-    if let Err(reason) = wake(shared, vm) {
+    let Some(vm) = state.vms.get(id) else { return dismiss_actor(shared, id) };
+    if let Err(reason) = wake_or_start_actor(shared, vm) {
         blixard_util::error!(vm = %id, reason, "cannot start a new task for the vm");
     }
     if matches!(actors(shared).get(&id), Some(ActorSlot::Running(_))) {

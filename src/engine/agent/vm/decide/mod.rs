@@ -20,7 +20,7 @@ pub(crate) struct Observed {
     pub(crate) has_lease: bool,
     /// The last generation that has waited in vain for `after=`.
     pub(crate) overdue_generation: u64,
-    /// That of the process that the actor owns, if any.
+    /// The migration epoch of the process that the actor owns, if any.
     pub(crate) migration_epoch: Option<u64>,
     pub(crate) process: ObservedVm,
 }
@@ -45,11 +45,11 @@ pub(crate) struct LiveProcess {
     pub(crate) running: VcpuState,
     pub(crate) stop_phase: StopPhase,
     pub(crate) tap: TapState,
-    /// It is known to have all its plugged devices and their limits.
+    /// The process is known to have all its plugged devices and their limits.
     pub(crate) has_devices: bool,
     /// A change of devices has failed, and its retry is not due yet.
     pub(crate) awaits_device_retry: bool,
-    /// A change of its media waits for the image.
+    /// A change of CD-ROM media waits for the image.
     pub(crate) awaits_image: bool,
 }
 
@@ -155,9 +155,9 @@ pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
             VmStep::Release((*generation == vm.power.generation).then(|| exit_report(vm, exit)))
         }
         // The VM may already be running elsewhere.
-        ObservedVm::Alive(process) if !is_local => stop_step(process.stop_phase, true),
+        ObservedVm::Alive(process) if !is_local => kill_step(process.stop_phase),
         ObservedVm::Alive(process) => match decide_with_process(state, vm, process) {
-            // Without its tap, the guest is of no use to the others.
+            // Dependent VMs stop first, unless the guest has lost its tap and is of no use to them.
             VmStep::PowerDown if process.tap == TapState::Intact && stopping_dependent(state, vm).is_some() => {
                 VmStep::AwaitDependents
             }
@@ -171,11 +171,11 @@ fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep 
         if injected(Mutant::OldMachine) {
             return VmStep::Wait;
         }
-        return stop_step(process.stop_phase, grace_ms(vm, process.generation) == 0);
+        return stop_step(vm, process);
     }
     match process.tap {
         TapState::Lost if replaces_lost_tap(vm) => return VmStep::ReplaceTap,
-        TapState::Replacing if replaces_lost_tap(vm) => return stop_step(process.stop_phase, false),
+        TapState::Replacing if replaces_lost_tap(vm) => return shutdown_step(process.stop_phase),
         _ => {}
     }
     let step = lifecycle_step(vm, process);
@@ -184,10 +184,8 @@ fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep 
     if !is_steady || process.awaits_device_retry {
         return step;
     }
-    match next_device_change(state, vm, process.awaits_image) {
-        None if process.has_devices => step,
-        change => VmStep::Devices(change),
-    }
+    let change = next_device_change(state, vm, process.awaits_image);
+    if change.is_none() && process.has_devices { step } else { VmStep::Devices(change) }
 }
 
 /// The vCPU state to assume after the hypervisor has given this answer.
@@ -222,19 +220,31 @@ pub(crate) fn vcpu_change(vm: &Vm, generation: u64, running: VcpuState) -> Optio
 
 /// The next change to a running VM's devices that waits neither for a volume nor for an image.
 fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<DeviceChange> {
-    let is_due = |plug: &&Plug| {
-        plug.volume().and_then(|id| state.volumes.get(id)).is_none_or(|volume| match plug.phase {
-            PlugPhase::Adding => !state.is_volume_changing(volume, Some(vm)),
-            PlugPhase::Present | PlugPhase::Removing { .. } => {
-                volume.state() != VolumeState::Merging || volume.node != vm.power.node
-            }
-        })
-    };
-    let is_idle = !awaits_image
-        && vm.operations.disk_job().is_none()
-        && state.volumes.plugged_into(vm).all(|volume| volume.work.is_none());
-    let settings = vm.power.run.device_round.filter(|_| is_idle).map(|round| DeviceChange::Settings { round });
-    vm.devices.plugs.iter().filter(is_due).find_map(Plug::pending_change).or(settings)
+    for plug in &vm.devices.plugs {
+        if let Some(change) = plug.pending_change()
+            && !awaits_volume(state, vm, plug)
+        {
+            return Some(change);
+        }
+    }
+    let round = vm.power.run.device_round?;
+    let has_disk_work =
+        vm.operations.disk_job().is_some() || state.volumes.plugged_into(vm).any(|volume| volume.work.is_some());
+    if awaits_image || has_disk_work {
+        return None;
+    }
+    Some(DeviceChange::Settings { round })
+}
+
+/// Whether work on the plug's volume must end before the plug can change.
+fn awaits_volume(state: &State, vm: &Vm, plug: &Plug) -> bool {
+    let Some(volume) = plug.volume().and_then(|id| state.volumes.get(id)) else { return false };
+    match plug.phase {
+        PlugPhase::Adding => state.is_volume_changing(volume, Some(vm)),
+        PlugPhase::Present | PlugPhase::Removing { .. } => {
+            volume.state() == VolumeState::Merging && volume.node == vm.power.node
+        }
+    }
 }
 
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
@@ -270,14 +280,26 @@ fn replaces_lost_tap(vm: &Vm) -> bool {
         && vm.spec.restart != RestartPolicy::Never
 }
 
-/// The stop sequence: request power-off, wait, kill.
-fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
+/// The next step of a graceful stop: request power-off, wait, kill.
+fn shutdown_step(stop_phase: StopPhase) -> VmStep {
     match stop_phase {
-        StopPhase::Kill => VmStep::Wait,
-        _ if force => VmStep::Kill,
         StopPhase::NotRequested => VmStep::PowerDown,
-        StopPhase::PowerDown => VmStep::Wait,
+        StopPhase::PowerDown | StopPhase::Kill => VmStep::Wait,
         StopPhase::Overdue => VmStep::Kill,
+    }
+}
+
+/// The next step of a forced stop: kill, then wait for the exit.
+fn kill_step(stop_phase: StopPhase) -> VmStep {
+    if stop_phase == StopPhase::Kill { VmStep::Wait } else { VmStep::Kill }
+}
+
+/// The next step of a stop that is graceful if the process has a grace period.
+fn stop_step(vm: &Vm, process: &LiveProcess) -> VmStep {
+    if grace_ms(vm, process.generation) == 0 {
+        kill_step(process.stop_phase)
+    } else {
+        shutdown_step(process.stop_phase)
     }
 }
 
@@ -285,48 +307,63 @@ fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
     let LiveProcess { running, stop_phase, pid, .. } = *process;
     match vm.power.actual {
-        ActualState::Stopping => {
-            match (stop_step(stop_phase, grace_ms(vm, vm.power.generation) == 0), vm.operations.disk_job()) {
-                // A merge holds the guest's I/O just before its end, and would keep it from shutting down.
-                (VmStep::Wait, Some(job @ DiskJob::Remove(_))) if stop_phase == StopPhase::PowerDown => {
-                    VmStep::DiskJob(job)
-                }
-                (step, _) => step,
-            }
-        }
+        ActualState::Stopping => stopping_step(vm, process),
         // A forced stop is already in progress.
-        _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
+        _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => kill_step(stop_phase),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
-        ActualState::Running | ActualState::Paused => match (vm.power.desired, running, vm.power.actual) {
-            (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => {
-                VmStep::Pause
-            }
-            (_, VcpuState::Blocked(fault), _) if vm.power.condition() != Some(Condition::WriteFailed(fault).kind()) => {
-                VmStep::ReportCondition(Condition::WriteFailed(fault))
-            }
-            (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
-            // The guest's I/O would hang until the switch is over.
-            (DesiredState::Running, _, _) if is_paused_for_move(vm) => VmStep::Wait,
-            (DesiredState::Running, VcpuState::Paused | VcpuState::Inactive, _) => VmStep::Resume,
-            (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
-            (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
-            _ => match (vm.operations.disk_job(), vm.operations.migration()) {
-                (_, Some(migration)) => VmStep::Send(migration),
-                (Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_) | DiskJob::Revert(_))), _) => VmStep::DiskJob(job),
-                _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
-            },
-        },
+        ActualState::Running | ActualState::Paused => vcpu_step(vm, running).unwrap_or_else(|| operation_step(vm)),
         // No process should exist in these states.
         ActualState::Defined
         | ActualState::Stopped
         | ActualState::Failed
         | ActualState::Deleting
-        | ActualState::Waiting => stop_step(stop_phase, true),
+        | ActualState::Waiting => kill_step(stop_phase),
     }
 }
 
+fn stopping_step(vm: &Vm, process: &LiveProcess) -> VmStep {
+    let step = stop_step(vm, process);
+    let awaits_power_off = step == VmStep::Wait && process.stop_phase == StopPhase::PowerDown;
+    match vm.operations.disk_job() {
+        // A merge holds the guest's I/O just before its end, and would keep the guest from shutting down.
+        Some(merge @ DiskJob::Remove(_)) if awaits_power_off => VmStep::DiskJob(merge),
+        _ => step,
+    }
+}
+
+/// The step that makes the vCPUs, the desired state and the reported state agree. None if there is nothing to correct.
+fn vcpu_step(vm: &Vm, vcpus: VcpuState) -> Option<VmStep> {
+    let step = match (vm.power.desired, vcpus, vm.power.actual) {
+        (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => VmStep::Pause,
+        // A failed write has stopped the guest. The cause is reported first, so that the pause never lacks one.
+        (_, VcpuState::Blocked(fault), _) if vm.power.condition() != Some(Condition::WriteFailed(fault).kind()) => {
+            VmStep::ReportCondition(Condition::WriteFailed(fault))
+        }
+        (_, VcpuState::Blocked(_), ActualState::Running) => VmStep::Report(VmReport::Paused),
+        // The guest's I/O would hang until the storage move has switched disks.
+        (DesiredState::Running, _, _) if is_paused_for_move(vm) => VmStep::Wait,
+        (DesiredState::Running, VcpuState::Paused | VcpuState::Inactive, _) => VmStep::Resume,
+        // The vCPUs are as desired, and the log does not know that yet.
+        (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
+        (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
+        _ => return None,
+    };
+    Some(step)
+}
+
+/// The work on a running VM: its migration, else its disk job, else the growth of its disk.
+fn operation_step(vm: &Vm) -> VmStep {
+    if let Some(migration) = vm.operations.migration() {
+        return VmStep::Send(migration);
+    }
+    if let Some(job @ (DiskJob::Take(_) | DiskJob::Remove(_) | DiskJob::Revert(_))) = vm.operations.disk_job() {
+        return VmStep::DiskJob(job);
+    }
+    vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk)
+}
+
 fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
-    // Other VMs may be waiting for this, so it precedes everything that can take long.
+    // Other VMs may be waiting for this report, so it precedes everything that can take long.
     if vm.power.actual == ActualState::Starting && vm.power.run.has_earlier_process {
         return VmStep::ReportEarlierExit;
     }
