@@ -1,4 +1,4 @@
-//! Launches a QEMU process, and attaches to a running one.
+//! The launch of a QEMU process, and the attachment to a running one over QMP.
 //!
 //! The daemon creates the listening sockets and passes them as descriptors. The kernel queues connections from the
 //! start, so the only thing to wait for is the QMP greeting.
@@ -20,10 +20,11 @@ use super::sockets::{connect, listen, open_run_dir};
 use super::{Accelerator, disk_links, files, setpriv_prefix, stderr, tpm};
 use crate::{Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VarStore, VmProcessId, record_write_error};
 use blixard_engine_host::command::package;
-use blixard_engine_host::process::{RESET_OOM_SCORE, boot_id};
+use blixard_engine_host::process::{Process, RESET_OOM_SCORE, boot_id};
 use blixard_util::blocking;
 use std::ffi::OsString;
 use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -52,87 +53,119 @@ pub(super) async fn launch(
     spec: &LaunchSpec,
     on_spawn: SpawnCallback<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let prepare = {
-        let launcher = launcher.clone();
-        let spec = spec.clone();
-        move || {
-            devices::check(&spec)?;
-            if let Some(state) = spec.devices.tpm() {
-                tpm::check_state(state)?;
-            }
-            prepare_boot(&spec)?;
-            let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
-            let as_user = spec.run_as.map(|ids| setpriv_prefix(ids, Accelerator::Tcg)).unwrap_or_default();
-            let tpm = spec.devices.tpm().map(|state| tpm::command(&spec, state, as_user));
-            let tpm = tpm.transpose().map_err(tpm::start_error)?;
-            command(&launcher, &spec, pipe.as_ref()).map(|command| (command, pipe, tpm))
-        }
-    };
-    let (mut command, pipe, tpm) = blocking::run(prepare).await.map_err(HypervisorError::Transient)??;
+    let (owned_launcher, owned_spec) = (launcher.clone(), spec.clone());
+    let prepared = blocking::run(move || prepare_commands(&owned_launcher, &owned_spec)).await;
+    let Commands { mut qemu, fence_pipe, tpm } = prepared.map_err(HypervisorError::Transient)??;
     if let Some((tpm, connection)) = tpm {
-        // The runtime reaps it.
-        let pid = tokio::process::Command::from(tpm).spawn().map_err(tpm::start_error)?.id();
-        pid.map_or(Ok(()), |pid| join_cgroups(spec, pid))?;
-        command.stdout(connection);
+        // The runtime reaps the TPM's process.
+        if let Some(pid) = tokio::process::Command::from(tpm).spawn().map_err(tpm::start_error)?.id() {
+            join_cgroups(spec, pid)?;
+        }
+        qemu.stdout(connection);
     }
-    // On the pool, a cancelled launch could spawn its process after the caller has looked for it.
-    let mut child = command.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
+
+    // On the blocking pool, a cancelled launch could spawn its process after the caller has looked for it.
+    let mut child = qemu.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
     let pid = child.id();
     blixard_util::debug!(vm = spec.vm, step = "spawn", "done");
-    let found = record_of(pid).and_then(|record| match record {
-        Some(record) => open_process(&record).map(|process| (record, process)),
-        None => Err(HypervisorError::Gone),
-    });
-    let (record, process) = match found {
-        Ok(found) => found,
-        Err(error) => {
-            // The pid cannot be reused until we have reaped the child.
-            let reaped = child.kill().and_then(|()| child.wait());
-            reaped.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
-            let error = match pipe.filter(|_| error == HypervisorError::Gone) {
-                Some(pipe) => pipe.read_report(None).await.err().unwrap_or(error),
-                None => error,
-            };
+    let (record, process) = match open_child(pid) {
+        Ok(opened) => opened,
+        Err(mut error) => {
+            // The pid cannot be reused until the child is reaped, so the kill cannot hit another process.
+            child.kill().map_err(|cause| kill_error(pid, &cause))?;
+            child.wait().map_err(|cause| kill_error(pid, &cause))?;
+            // A fence that has exited may have reported why.
+            if error == HypervisorError::Gone
+                && let Some(pipe) = fence_pipe
+                && let Err(reported) = pipe.read_report(None).await
+            {
+                error = reported;
+            }
             return Err(explain_early_exit(error, &launcher.qemu, spec));
         }
     };
-    // On failure the fence, if any, is killed first, because it could still spawn QEMU.
+
     let mut processes = vec![process];
-    let launched = async {
-        let record = match pipe {
-            Some(pipe) => {
-                let record = pipe.read_report(processes.first()).await?;
-                processes.push(open_process(&record)?);
-                record
-            }
-            None => record,
-        };
-        // Join before writing the record: adoption does not repeat this step.
-        if spec.fence.is_none() {
-            join_cgroups(spec, pid)?;
+    let error = match record_and_attach(watcher, spec, on_spawn, fence_pipe, record, &mut processes).await {
+        Ok(instance) => return Ok(instance),
+        Err(error) => error,
+    };
+    // A fence is first in the list, and must die first because it could still spawn QEMU.
+    for process in processes {
+        let killed = process.kill();
+        process.exited().await;
+        killed.map_err(|cause| kill_error(process.pid(), &cause))?;
+    }
+    Err(explain_early_exit(error, &launcher.qemu, spec))
+}
+
+/// The commands of a launch, ready to be spawned.
+struct Commands {
+    /// Runs QEMU, or the fence that runs QEMU.
+    qemu: Command,
+    fence_pipe: Option<FenceReportPipe>,
+    /// The command of the emulated TPM, and QEMU's end of the connection to it.
+    tpm: Option<(Command, OwnedFd)>,
+}
+
+/// Checks the VM's files, and creates those that its processes need. This function blocks.
+fn prepare_commands(launcher: &Launcher, spec: &LaunchSpec) -> Result<Commands, HypervisorError> {
+    devices::check(spec)?;
+    if let Some(state) = spec.devices.tpm() {
+        tpm::check_state(state)?;
+    }
+    prepare_boot(spec)?;
+    let fence_pipe = if spec.fence.is_some() { Some(FenceReportPipe::create(&spec.run_dir)?) } else { None };
+    let as_user = spec.run_as.map(|ids| setpriv_prefix(ids, Accelerator::Tcg)).unwrap_or_default();
+    let tpm = match spec.devices.tpm() {
+        Some(state) => Some(tpm::command(spec, state, as_user).map_err(tpm::start_error)?),
+        None => None,
+    };
+    let qemu = qemu_command(launcher, spec, fence_pipe.as_ref())?;
+    Ok(Commands { qemu, fence_pipe, tpm })
+}
+
+fn open_child(pid: u32) -> Result<(VmProcessId, Process), HypervisorError> {
+    let record = record_of(pid)?.ok_or(HypervisorError::Gone)?;
+    let process = open_process(&record)?;
+    Ok((record, process))
+}
+
+/// Records QEMU's process and connects to it. `processes` holds the spawned child. If that is a fence, QEMU's process
+/// is appended, so that the caller can kill both after an error.
+async fn record_and_attach(
+    watcher: &FileWatcher,
+    spec: &LaunchSpec,
+    on_spawn: SpawnCallback<'_>,
+    fence_pipe: Option<FenceReportPipe>,
+    child: VmProcessId,
+    processes: &mut Vec<Process>,
+) -> Result<Arc<dyn Instance>, HypervisorError> {
+    let record = match fence_pipe {
+        Some(pipe) => {
+            let record = pipe.read_report(processes.first()).await?;
+            processes.push(open_process(&record)?);
+            record
         }
-        on_spawn(record.clone()).await.map_err(|error| record_write_error(&error))?;
-        let process = processes.last().ok_or(HypervisorError::Gone)?;
-        tokio::select! {
-            attached = attach(watcher, spec, &record, false) => attached,
-            () = process.exited() => Err(HypervisorError::Gone),
+        None => {
+            // The process joins before it is recorded, because adoption does not repeat this step.
+            join_cgroups(spec, child.pid)?;
+            child
         }
     };
-    match launched.await {
-        Err(error) => {
-            for process in processes {
-                let killed = process.kill();
-                process.exited().await;
-                let pid = process.pid();
-                killed.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
-            }
-            Err(explain_early_exit(error, &launcher.qemu, spec))
-        }
-        launched => launched,
+    on_spawn(record.clone()).await.map_err(|error| record_write_error(&error))?;
+    let qemu = processes.last().ok_or(HypervisorError::Gone)?;
+    tokio::select! {
+        attached = attach(watcher, spec, &record, false) => attached,
+        () = qemu.exited() => Err(HypervisorError::Gone),
     }
 }
 
-/// A fence joins the cgroups itself, before it starts the VM.
+fn kill_error(pid: u32, cause: &io::Error) -> HypervisorError {
+    HypervisorError::Transient(format!("cannot kill process {pid}: {cause}"))
+}
+
+/// Moves a process into the VM's cgroups. A fence does that by itself, before it starts the VM.
 fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
     for cgroup in &spec.cgroups {
         let file = cgroup.join("cgroup.procs");
@@ -144,13 +177,11 @@ fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
 
 /// If the process exited right after it started, replaces `Gone` with an error derived from its stderr.
 fn explain_early_exit(error: HypervisorError, binary: &str, spec: &LaunchSpec) -> HypervisorError {
-    if error == HypervisorError::Gone {
-        classify_stderr(
-            &stderr::tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} exited immediately without output")),
-        )
-    } else {
-        error
+    if error != HypervisorError::Gone {
+        return error;
     }
+    let stderr = stderr::tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} exited immediately without output"));
+    classify_stderr(&stderr)
 }
 
 /// Connects to a running VM.
@@ -164,23 +195,21 @@ pub(super) async fn attach(
         return Err(HypervisorError::Gone);
     }
     let process = open_process(record)?;
-    let fence = match spec.fence.is_some().then(|| FenceProcess::parent_of(&process, &spec.run_dir)).transpose()? {
-        // Without a fence nothing would stop the VM when the lease expires, so it must not run.
-        Some(None) => {
-            blixard_util::warn!(pid = record.pid, "killing a VM whose fence is missing");
-            process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", record.pid)))?;
-            process.exited().await;
-            return Err(HypervisorError::Gone);
-        }
-        fence => fence.flatten(),
-    };
+    let fence = if spec.fence.is_some() { FenceProcess::parent_of(&process, &spec.run_dir)? } else { None };
+    // Without its fence nothing would stop the VM when the lease expires, so the VM must not run.
+    if spec.fence.is_some() && fence.is_none() {
+        blixard_util::warn!(pid = record.pid, "killing a VM whose fence is missing");
+        process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", record.pid)))?;
+        process.exited().await;
+        return Err(HypervisorError::Gone);
+    }
     let dir = open_run_dir(&spec.run_dir)?;
     let timeout = if spec.devices.has_host_pci() { PCI_START_TIMEOUT } else { qmp::RESPONSE_TIMEOUT };
     let monitor = Monitor::connect_within(timeout, connect(&dir, files::MONITOR).await?).await?;
     if monitor.execute(qmp::QueryUuid {}).await?.uuid != spec.uuid {
         return Err(HypervisorError::Gone);
     }
-    // Its Ceph clients may not have been recorded, so it must never run.
+    // The Ceph clients of a guest that has never run may be unrecorded, so no other node could blocklist them.
     if is_adopted && spec.devices.uses_ceph() && monitor.run_state().await? == qmp::RunState::Prelaunch {
         return Err(HypervisorError::Gone);
     }
@@ -209,7 +238,11 @@ fn console_error(run_dir: &Path, error: &io::Error) -> HypervisorError {
 
 /// Builds the VM's command, wrapped in its fence if it has one. The fence holds the sockets until it has passed them
 /// on.
-fn command(launcher: &Launcher, spec: &LaunchSpec, pipe: Option<&FenceReportPipe>) -> Result<Command, HypervisorError> {
+fn qemu_command(
+    launcher: &Launcher,
+    spec: &LaunchSpec,
+    pipe: Option<&FenceReportPipe>,
+) -> Result<Command, HypervisorError> {
     let run_dir = &spec.run_dir;
     let dir = open_run_dir(run_dir)?;
     let (monitor, channel) = (listen(&dir, run_dir, files::MONITOR)?, listen(&dir, run_dir, files::CHANNEL)?);
@@ -266,7 +299,10 @@ fn open_files(spec: &LaunchSpec) -> Vec<OsString> {
 /// Checks the files that the VM boots from, and creates its UEFI variable store.
 fn prepare_boot(spec: &LaunchSpec) -> Result<(), HypervisorError> {
     match &spec.boot {
-        Boot::Kernel(boot) => check_kernel(&boot.kernel).and_then(|()| open_image_file(&boot.initrd).map(drop))?,
+        Boot::Kernel(boot) => {
+            check_kernel(&boot.kernel)?;
+            open_image_file(&boot.initrd)?;
+        }
         Boot::Firmware { firmware } => match &firmware.uefi_vars {
             Some(VarStore::File(vars)) => prepare_uefi(vars, firmware.has_secure_boot, spec.run_as)?,
             Some(VarStore::Rbd(image)) => rbd::write_key(spec, flash::VARS_NODE, image)
@@ -274,10 +310,12 @@ fn prepare_boot(spec: &LaunchSpec) -> Result<(), HypervisorError> {
             None => {}
         },
     }
-    inherited_files(spec).into_iter().try_for_each(|(_, path)| match std::fs::File::open(path) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(HypervisorError::Transient(format!("cannot read the image {}: {error}", path.display()))),
-    })
+    for (_, path) in inherited_files(spec) {
+        if let Err(error) = std::fs::File::open(path) {
+            return Err(HypervisorError::Transient(format!("cannot read the image {}: {error}", path.display())));
+        }
+    }
+    Ok(())
 }
 
 fn open_image_file(file: &Path) -> Result<std::fs::File, HypervisorError> {
