@@ -5,7 +5,7 @@
 //! knowing the outcome could reorder entries.
 
 use super::group_commit::GroupCommit;
-use super::pending::{PendingEntry, Waiters};
+use super::pending::{PendingEntry, Receipt, Waiters};
 use super::quorum_loss::QuorumLossDetector;
 use crate::failure::EngineFailure;
 use blixard_engine_log::{AppendError, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Log};
@@ -22,8 +22,6 @@ use tokio::time::Instant;
 /// The delay before an append with an unknown outcome is retried. Its maximum is short compared with an election.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-const APPLIER_STOPPED: &str = "the applier has stopped";
-
 pub(crate) struct Appender {
     pub(crate) queue: mpsc::Receiver<PendingEntry>,
     pub(crate) log: Arc<dyn Log>,
@@ -33,81 +31,97 @@ pub(crate) struct Appender {
     pub(crate) applied: watch::Receiver<u64>,
 }
 
+enum BatchOutcome {
+    /// `last` is the number of the batch's last entry.
+    Committed { last: u64 },
+    /// No entry is in the log, and every submitter has been told so.
+    Rejected,
+}
+
 impl Appender {
     /// Runs until the queue is closed and empty, or the log fails.
     pub(crate) async fn run(mut self) -> Result<(), EngineFailure> {
         let mut received = Vec::with_capacity(BATCH_RECORDS_MAX);
-        let (mut newest, mut group_commit) = (0, GroupCommit::new());
+        let mut group_commit = GroupCommit::new();
+        let mut newest_committed = 0;
         while self.queue.recv_many(&mut received, BATCH_RECORDS_MAX).await > 0 {
             group_commit.linger(&mut self.queue, &mut received, self.waiters.take_peak()).await;
             let started = Instant::now();
             let mut waiting: VecDeque<PendingEntry> = received.drain(..).collect();
             while !waiting.is_empty() {
-                if let Some(last) = self.append(take_batch(&mut waiting)).await? {
-                    newest = last;
+                let batch = take_batch(&mut waiting);
+                if let BatchOutcome::Committed { last } = self.append_batch(batch).await? {
+                    newest_committed = last;
                     self.quorum_loss.append_committed();
                 }
             }
             group_commit.appended(started);
         }
         // On shutdown, wait until the submitters of the last append have their results.
-        let answered = self.applied.wait_for(|n| *n >= newest).await;
-        answered.map(drop).map_err(|_ended| EngineFailure::Other(APPLIER_STOPPED.to_owned()))
+        self.wait_until_applied(newest_committed).await
     }
 
-    /// Appends one batch, retrying until its outcome is known. Returns the number of its last entry, or `None` if it
-    /// was rejected.
-    async fn append(&mut self, mut batch: Vec<PendingEntry>) -> Result<Option<u64>, EngineFailure> {
+    /// Appends one batch, and retries until its outcome is known.
+    async fn append_batch(&mut self, mut batch: Vec<PendingEntry>) -> Result<BatchOutcome, EngineFailure> {
         if let Some(reason) = self.log.disk_full_message() {
             let rejected: Vec<PendingEntry> = batch.extract_if(.., |pending| !pending.may_use_reserve).collect();
             let message = format!("{reason}; stop, kill, cancel and delete still work; nothing was done");
             self.reject(&rejected, &Refusal::no_space(message));
         }
         self.waiters.mark_sent(&mut batch);
-        let Some(last) = batch.last().map(PendingEntry::n) else { return Ok(None) };
+        // The full disk and the entries' deadlines may have emptied the batch.
+        let Some(last) = batch.last().map(PendingEntry::n) else { return Ok(BatchOutcome::Rejected) };
         self.quorum_loss.append_started();
+
         let mut backoff = RETRY_BACKOFF;
-        let mut in_doubt = false;
+        // Once an attempt may have reached the log, a later refusal no longer proves that nothing was done.
+        let mut is_in_doubt = false;
         loop {
             if injected(Mutant::EarlyAnswer) {
-                self.waiters.complete(batch.iter().map(|pending| (pending.n(), (0, Ok(Vec::new())))));
+                self.waiters.complete(batch.iter().map(|pending| (pending.n(), Receipt::applied(Ok(Vec::new())))));
             }
             let now = Instant::now();
-            let record =
-                |pending: &PendingEntry| if in_doubt { pending.resend_bytes(now) } else { pending.bytes.clone() };
-            let records: Vec<Bytes> = batch.iter().map(record).collect();
-            let deadline = batch.iter().map(|pending| pending.deadline).filter(|deadline| *deadline > now).min();
-            match append_until(&*self.log, records, deadline).await {
-                Ok(()) => return Ok(Some(last)),
+            let records = if is_in_doubt {
+                batch.iter().map(|pending| pending.resend_bytes(now)).collect()
+            } else {
+                batch.iter().map(|pending| pending.bytes.clone()).collect()
+            };
+            let next_deadline = batch.iter().map(|pending| pending.deadline).filter(|deadline| *deadline > now).min();
+            let refusal = match append_until(&*self.log, records, next_deadline).await {
+                Ok(()) => return Ok(BatchOutcome::Committed { last }),
                 Err(AppendError::Fatal(reason)) => return Err(EngineFailure::LogEnded(reason)),
-                Err(AppendError::NotDone(reason)) if !in_doubt => {
-                    self.reject(&batch, &Refusal::again(format!("busy: {reason}; nothing was done")));
-                    return Ok(None);
+                Err(AppendError::NotDone(reason)) if !is_in_doubt => {
+                    Refusal::again(format!("busy: {reason}; nothing was done"))
                 }
-                Err(AppendError::Full(reason)) if !in_doubt => {
-                    self.reject(&batch, &Refusal::no_space(format!("{reason}; nothing was done")));
-                    return Ok(None);
+                Err(AppendError::Full(reason)) if !is_in_doubt => {
+                    Refusal::no_space(format!("{reason}; nothing was done"))
                 }
-                Err(error) if injected(Mutant::UnknownIsRefused) => {
-                    self.reject(&batch, &Refusal::again(format!("busy: {error}")));
-                    return Ok(None);
-                }
+                Err(error) if injected(Mutant::UnknownIsRefused) => Refusal::again(format!("busy: {error}")),
                 Err(error) => {
                     blixard_util::warn!(%error, "the outcome of an append is unknown; retrying");
-                    in_doubt = true;
+                    is_in_doubt = true;
+                    // The append may commit during the delay, which makes the retry unnecessary.
+                    match tokio::time::timeout(backoff.next_delay(), self.wait_until_applied(last)).await {
+                        Ok(applied) => return applied.map(|()| BatchOutcome::Committed { last }),
+                        Err(_elapsed) => continue,
+                    }
                 }
-            }
-            // The append may commit late, which makes the retry unnecessary.
-            let seen = self.applied.wait_for(|n| *n >= last);
-            if let Ok(result) = tokio::time::timeout(backoff.next_delay(), seen).await {
-                let ended = |_| EngineFailure::Other(APPLIER_STOPPED.to_owned());
-                return result.map(|_seen| Some(last)).map_err(ended);
-            }
+            };
+            self.reject(&batch, &refusal);
+            return Ok(BatchOutcome::Rejected);
+        }
+    }
+
+    /// Waits until the applier has reached this node's entry `n`.
+    async fn wait_until_applied(&mut self, n: u64) -> Result<(), EngineFailure> {
+        match self.applied.wait_for(|applied| *applied >= n).await {
+            Ok(_) => Ok(()),
+            Err(_closed) => Err(EngineFailure::Other("the applier has stopped".to_owned())),
         }
     }
 
     fn reject(&self, batch: &[PendingEntry], refusal: &Refusal) {
-        self.waiters.complete(batch.iter().map(|pending| (pending.n(), (0, Err(refusal.clone())))));
+        self.waiters.complete(batch.iter().map(|pending| (pending.n(), Receipt::failed(refusal.clone()))));
     }
 }
 
@@ -115,8 +129,10 @@ impl Appender {
 /// go on to send an entry whose submitter has been told that it timed out.
 async fn append_until(log: &dyn Log, records: Vec<Bytes>, deadline: Option<Instant>) -> Result<(), AppendError> {
     let Some(deadline) = deadline else { return log.append(records).await };
-    let expired = |_elapsed| Err(AppendError::Unknown("an entry reached its deadline".to_owned()));
-    tokio::time::timeout_at(deadline, log.append(records)).await.unwrap_or_else(expired)
+    match tokio::time::timeout_at(deadline, log.append(records)).await {
+        Ok(appended) => appended,
+        Err(_elapsed) => Err(AppendError::Unknown("an entry reached its deadline".to_owned())),
+    }
 }
 
 /// Takes as many entries from the front as fit in one append, and at least one.

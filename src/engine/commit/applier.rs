@@ -1,4 +1,4 @@
-//! The applier: applies committed records in order and publishes the results.
+//! The apply loop of the replicated state machine: applies committed records in order, and publishes the results.
 //!
 //! The effects of each batch happen in this order:
 //!
@@ -9,7 +9,7 @@
 //! 5. Do the background work: audit lines and snapshots.
 
 use super::divergence::DivergenceDetector;
-use super::pending::{Waiters, outcome_unknown};
+use super::pending::{Receipt, Waiters, outcome_unknown};
 use super::replay_check::ReplayCheck;
 use super::snapshots::SnapshotScheduler;
 use super::speculative_apply::{AppliedBatch, BatchApplier, RecordCheckpoint, SpeculativeApply};
@@ -23,6 +23,7 @@ use blixard_engine_state::{EntryId, event};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The target number of records per batch. Readers see each batch atomically.
 pub(super) const APPLY_BATCH_MAX: usize = 256;
@@ -55,11 +56,17 @@ pub(crate) struct Applier {
     pub(crate) divergence: DivergenceDetector,
 }
 
+/// The result of one attempt to read missed records.
+enum CatchUp {
+    Advanced,
+    Stalled { reason: String, retry_delay: Duration },
+}
+
 impl Applier {
     /// Runs until the log ends, which is always a failure: the engine drops this task before it closes the log.
     pub(crate) async fn run(mut self, mut committed: CommitReceiver) -> Result<(), EngineFailure> {
         let mut records = Vec::with_capacity(APPLY_BATCH_MAX);
-        let mut written = committed.precommit();
+        let mut uncommitted = committed.precommit();
         loop {
             let is_open = tokio::select! {
                 biased;
@@ -68,7 +75,8 @@ impl Applier {
                     continue;
                 }
                 is_open = committed.receive(&mut records, APPLY_BATCH_MAX) => is_open,
-                Some(written) = written.recv() => {
+                // Records that are written but not committed are applied ahead, while the commit is on its way.
+                Some(written) = uncommitted.recv() => {
                     self.speculative.speculate(&self.batch_applier, &self.replica, written);
                     continue;
                 }
@@ -78,6 +86,7 @@ impl Applier {
             }
             self.apply_received(&records).await?;
             records.clear();
+            // The channel drops records when it is full, and no later record may come to reveal the gap.
             if let Some(newest) = committed.newest_when_empty()
                 && newest > self.replica.seq
             {
@@ -90,51 +99,59 @@ impl Applier {
     async fn apply_received(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         loop {
-            let old = rest.iter().take_while(|record| record.seq <= self.replica.seq).count();
-            rest = rest.get(old..).unwrap_or_default();
+            let duplicates = rest.iter().take_while(|record| record.seq <= self.replica.seq).count();
+            rest = rest.get(duplicates..).unwrap_or_default();
             let Some(first) = rest.first() else { return Ok(()) };
             if first.seq > self.replica.seq + 1 {
                 self.catch_up(first.seq - 1).await?;
                 continue;
             }
-            let run = rest.iter().zip(first.seq..).take_while(|(record, seq)| record.seq == *seq).count();
-            let (now, later) = rest.split_at_checked(run).unwrap_or((rest, &[]));
-            self.apply(now).await?;
-            rest = later;
+            let count = rest.iter().zip(first.seq..).take_while(|(record, seq)| record.seq == *seq).count();
+            let (consecutive, after_gap) = rest.split_at_checked(count).unwrap_or((rest, &[]));
+            self.apply_consecutive(consecutive).await?;
+            rest = after_gap;
         }
     }
 
     /// Reads and applies the records that overflowed the channel, up to and including `upto`.
     async fn catch_up(&mut self, upto: u64) -> Result<(), EngineFailure> {
         blixard_util::debug!(from = self.replica.seq, upto, "reading missed records from the log");
-        let mut deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
+        let mut deadline = Instant::now() + READABLE_TIMEOUT;
         while self.replica.seq < upto {
             let after = self.replica.seq;
-            let (records, delay, missing) = match self.log.read(after, APPLY_BATCH_MAX).await {
-                // The record is in a log entry that is not applied here yet. There is no event to wait for, so poll.
-                Ok(records) => (records, READABLE_POLL_INTERVAL, "it was announced but is not in the log".to_owned()),
-                // If this node was away for long, the records may have been compacted into a snapshot. But a worker may
-                // have asked one member for the records and another for the snapshot, and that member still has the
-                // records, so retry.
-                Err(error) => {
-                    if self.install_snapshot().await.map_err(|reason| format!("{error} ({reason})"))? {
-                        deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
-                        continue;
-                    }
-                    (Vec::new(), READ_RETRY_DELAY, format!("{error} (there is no newer snapshot)"))
+            match self.apply_from_log().await? {
+                CatchUp::Advanced => deadline = Instant::now() + READABLE_TIMEOUT,
+                CatchUp::Stalled { reason, .. } if Instant::now() > deadline => {
+                    return Err(EngineFailure::Other(format!("record {}: {reason}", after + 1)));
                 }
-            };
-            if records.is_empty() {
-                if tokio::time::Instant::now() > deadline {
-                    return Err(EngineFailure::Other(format!("record {}: {missing}", after + 1)));
-                }
-                tokio::time::sleep(delay).await;
-                continue;
+                CatchUp::Stalled { retry_delay, .. } => tokio::time::sleep(retry_delay).await,
             }
-            self.apply(&records).await?;
-            deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
         }
         Ok(())
+    }
+
+    /// Applies the next batch of the log, or the log's snapshot if that batch has been compacted.
+    async fn apply_from_log(&mut self) -> Result<CatchUp, EngineFailure> {
+        let records = match self.log.read(self.replica.seq, APPLY_BATCH_MAX).await {
+            Ok(records) => records,
+            Err(error) => {
+                // If this node was away for long, the records may have been compacted into a snapshot.
+                if self.install_snapshot().await.map_err(|reason| format!("{error} ({reason})"))? {
+                    return Ok(CatchUp::Advanced);
+                }
+                // A worker may have asked one member for the records and another for the snapshot. The second member
+                // still has the records, so a retry can succeed.
+                let reason = format!("{error} (there is no newer snapshot)");
+                return Ok(CatchUp::Stalled { reason, retry_delay: READ_RETRY_DELAY });
+            }
+        };
+        if records.is_empty() {
+            // The record is in a log entry that is not applied here yet. There is no event to wait for, so poll.
+            let reason = "it was announced but is not in the log".to_owned();
+            return Ok(CatchUp::Stalled { reason, retry_delay: READABLE_POLL_INTERVAL });
+        }
+        self.apply_consecutive(&records).await?;
+        Ok(CatchUp::Advanced)
     }
 
     /// Installs the log's newest snapshot. Returns false if it is no newer than the replica.
@@ -148,7 +165,10 @@ impl Applier {
             "installing a snapshot: the records before it have been compacted"
         );
         self.replica = replica;
-        self.replay_check.take_if(|check| check.end() <= self.replica.seq);
+        // The records that the check still expects are inside the snapshot, and will not be replayed.
+        if self.replay_check.as_ref().is_some_and(|check| check.end() <= self.replica.seq) {
+            self.replay_check = None;
+        }
         self.record_progress()?;
         if let Some(archive) = &self.archive {
             archive.resume(&self.replica);
@@ -167,11 +187,10 @@ impl Applier {
     /// Completes this node's entries up to `n` with an unknown outcome: they are in the snapshot, which does not keep
     /// their results.
     fn complete_as_unknown(&self, n: u64) {
-        let result = |n| {
-            let id = EntryId { node: self.batch_applier.node, boot: self.batch_applier.boot, n };
-            (n, (0, Err(outcome_unknown(id, "the node was behind, and received a snapshot that includes the command"))))
-        };
-        self.waiters.complete(self.waiters.waiting_up_to(n).into_iter().map(result));
+        let BatchApplier { node, boot, .. } = self.batch_applier;
+        let reason = "the node was behind, and received a snapshot that includes the command";
+        let receipt = |n| (n, Receipt::failed(outcome_unknown(EntryId { node, boot, n }, reason)));
+        self.waiters.complete(self.waiters.waiting_up_to(n).into_iter().map(receipt));
         self.applied.send_replace(n);
     }
 
@@ -206,23 +225,24 @@ impl Applier {
     }
 
     /// Applies consecutive records, reusing speculative results where possible, and publishes them.
-    async fn apply(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
+    async fn apply_consecutive(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         while !rest.is_empty() {
             let (count, batch) = match self.speculative.take(&self.replica, rest) {
-                Some(done) => done,
+                Some(speculated) => speculated,
                 None => (rest.len(), self.batch_applier.apply(&self.replica, rest)?),
             };
-            let (now, later) = rest.split_at_checked(count).unwrap_or((rest, &[]));
-            self.publish(now, batch).await?;
+            let (applied, later) = rest.split_at_checked(count).unwrap_or((rest, &[]));
+            self.publish_batch(applied, batch).await?;
             rest = later;
         }
         Ok(())
     }
 
-    async fn publish(&mut self, records: &[Record], batch: AppliedBatch) -> Result<(), EngineFailure> {
+    /// Carries out the effects of a batch, in the order that the module's comment gives.
+    async fn publish_batch(&mut self, records: &[Record], batch: AppliedBatch) -> Result<(), EngineFailure> {
         let AppliedBatch { replica, checkpoints, events, results, audit_lines, archive_steps } = batch;
-        let mut newest = self.snapshots.lock_newest().await;
+        let mut newest_replica = self.snapshots.lock_newest().await;
         self.replica = replica;
         for checkpoint in &checkpoints {
             self.check_watermark(checkpoint)?;
@@ -232,25 +252,29 @@ impl Applier {
         if event::has_rules_raise(&events) {
             self.snapshots.request();
         }
+
         let Replica { state, seq, digest, .. } = &self.replica;
         if let Some(archive) = &self.archive {
             archive.push(archive_steps, state, self.replay_check.is_none());
         }
         self.view.publish(state.clone(), *digest, events);
         self.view.notify_watchers(*seq);
+
         let newest_own = results.last().map(|(n, _)| *n);
         self.waiters.complete(results);
         if let Some(n) = newest_own {
             self.applied.send_replace(n);
         }
+
         self.batch_applier.audit.record(audit_lines).await?;
         self.snapshots.count(records);
         // A snapshot would make the decisions of an unverified replay permanent.
         if self.replay_check.is_none() {
-            *newest = Some(self.replica.clone());
+            *newest_replica = Some(self.replica.clone());
             self.snapshots.snapshot_if_due(&self.replica);
         }
-        drop(newest);
+        drop(newest_replica);
+        // Backpressure: the archive's queue is bounded.
         if let Some(archive) = &self.archive {
             archive.wait_for_room().await;
         }

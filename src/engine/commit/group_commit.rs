@@ -163,7 +163,7 @@ impl ModeSelector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commit::pending::Waiters;
+    use crate::commit::pending::{Receipt, Waiters};
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -198,7 +198,7 @@ mod tests {
             let started = Instant::now();
             tokio::time::sleep(APPEND_TIME).await;
             entries += batch.len();
-            waiters.complete(batch.drain(..).map(|n| (n, (0, Ok(Vec::new())))));
+            waiters.complete(batch.drain(..).map(|n| (n, Receipt::applied(Ok(Vec::new())))));
             // The fastest writers resubmit before the append completes.
             tokio::task::yield_now().await;
             group_commit.appended(started);
@@ -236,7 +236,7 @@ mod tests {
             let started = Instant::now();
             tokio::time::sleep(FAST_APPEND_TIME).await;
             entries += batch.len();
-            waiters.complete(batch.drain(..).map(|n| (n, (0, Ok(Vec::new())))));
+            waiters.complete(batch.drain(..).map(|n| (n, Receipt::applied(Ok(Vec::new())))));
             group_commit.appended(started);
         }
         entries as f64 / f64::from(APPENDS)

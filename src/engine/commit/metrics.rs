@@ -1,6 +1,6 @@
 //! Metrics of the entries that this node submits.
 
-use super::pending::Applied;
+use super::pending::Receipt;
 use blixard_text::{Code, Refusal};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
@@ -26,11 +26,11 @@ impl Default for CommitMetrics {
 }
 
 impl CommitMetrics {
-    pub(crate) fn record(&self, result: &Result<Applied, Refusal>, elapsed: Duration) {
+    pub(crate) fn record(&self, result: &Result<Receipt, Refusal>, elapsed: Duration) {
         match result {
-            Ok((1.., _)) => self.latency.observe(elapsed.as_secs_f64()),
+            Ok(Receipt { is_applied: true, .. }) => self.latency.observe(elapsed.as_secs_f64()),
             Err(Refusal { code: Code::Invalid | Code::TooLong, .. }) => {}
-            Ok((0, _)) | Err(_) => {
+            Ok(Receipt { is_applied: false, .. }) | Err(_) => {
                 self.failures.inc();
             }
         }
@@ -44,10 +44,10 @@ mod tests {
     #[test]
     fn only_entries_that_did_not_commit_are_failures() {
         let metrics = CommitMetrics::default();
-        metrics.record(&Ok((7, Err(Refusal::busy("refused by the state machine")))), Duration::ZERO);
+        metrics.record(&Ok(Receipt::applied(Err(Refusal::busy("refused by the state machine")))), Duration::ZERO);
         metrics.record(&Err(Refusal::invalid("no commands")), Duration::ZERO);
         assert_eq!(metrics.failures.get(), 0);
-        metrics.record(&Ok((0, Err(Refusal::again("never sent")))), Duration::ZERO);
+        metrics.record(&Ok(Receipt::failed(Refusal::again("never sent"))), Duration::ZERO);
         metrics.record(&Err(Refusal::timed_out("no response")), Duration::ZERO);
         assert_eq!(metrics.failures.get(), 2);
     }

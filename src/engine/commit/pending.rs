@@ -1,4 +1,4 @@
-//! Pending entries: the submission queue that feeds the appender, and the submitters waiting for outcomes.
+//! The submission queue: the bounded queue that feeds the appender, and the submitters that wait for outcomes.
 //!
 //! An entry gets its number, timestamp and queue position in one step, so the three orders agree. From then on the
 //! appender owns it, and a submitter that goes away has no effect. But an entry must not take effect long after its
@@ -52,8 +52,23 @@ impl PendingEntry {
     }
 }
 
-/// An entry's sequence number in the log (0 if it was never appended) and its outcome.
-pub(crate) type Applied = (u64, Outcome);
+/// What a submitter learns about its entry.
+#[derive(Debug)]
+pub(crate) struct Receipt {
+    /// False if the entry was never appended, or if its place in the log is unknown.
+    pub(crate) is_applied: bool,
+    pub(crate) outcome: Outcome,
+}
+
+impl Receipt {
+    pub(crate) fn applied(outcome: Outcome) -> Receipt {
+        Receipt { is_applied: true, outcome }
+    }
+
+    pub(crate) fn failed(refusal: Refusal) -> Receipt {
+        Receipt { is_applied: false, outcome: Err(refusal) }
+    }
+}
 
 /// The submitters waiting for an outcome. There is at most one per queued or appended entry, so the queue bounds their
 /// number.
@@ -63,7 +78,7 @@ pub(crate) struct Waiters(Mutex<WaiterTable>);
 #[derive(Debug, Default)]
 struct WaiterTable {
     /// Keyed by entry number.
-    by_entry: BTreeMap<u64, oneshot::Sender<Applied>>,
+    by_entry: BTreeMap<u64, oneshot::Sender<Receipt>>,
     /// See [`Waiters::take_peak`].
     peak: usize,
     /// The highest entry number that may have been sent.
@@ -75,7 +90,7 @@ impl Waiters {
         self.0.lock()
     }
 
-    pub(crate) fn add(&self, n: u64) -> oneshot::Receiver<Applied> {
+    pub(crate) fn add(&self, n: u64) -> oneshot::Receiver<Receipt> {
         let (sender, receiver) = oneshot::channel();
         let mut table = self.lock();
         table.by_entry.insert(n, sender);
@@ -105,7 +120,7 @@ impl Waiters {
         let now = Instant::now();
         for expired in batch.extract_if(.., |pending| now >= pending.deadline) {
             if let Some(waiter) = table.by_entry.remove(&expired.n()) {
-                let _gone = waiter.send((0, Err(never_sent())));
+                let _gone = waiter.send(Receipt::failed(never_sent()));
             }
         }
     }
@@ -117,12 +132,12 @@ impl Waiters {
         n > table.last_sent
     }
 
-    /// Delivers outcomes to the submitters that are still waiting.
-    pub(crate) fn complete(&self, outcomes: impl IntoIterator<Item = (u64, Applied)>) {
+    /// Delivers receipts, by entry number, to the submitters that are still waiting.
+    pub(crate) fn complete(&self, receipts: impl IntoIterator<Item = (u64, Receipt)>) {
         let mut table = self.lock();
-        for (n, applied) in outcomes {
+        for (n, receipt) in receipts {
             if let Some(waiter) = table.by_entry.remove(&n) {
-                let _gone = waiter.send(applied);
+                let _gone = waiter.send(receipt);
             }
         }
     }
@@ -159,7 +174,7 @@ impl SubmissionQueue {
         by: Principal,
         commands: Vec<Command>,
         timeout: Duration,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Receipt, Refusal> {
         let deadline = Instant::now() + timeout;
         let permit = match tokio::time::timeout_at(deadline, self.queue.reserve()).await {
             Ok(Ok(permit)) => permit,
@@ -170,12 +185,12 @@ impl SubmissionQueue {
         };
         let (id, mut outcome_rx) = self.enqueue(permit, by, commands, deadline)?;
         match tokio::time::timeout_at(deadline, &mut outcome_rx).await {
-            Ok(Ok(applied)) => Ok(applied),
+            Ok(Ok(receipt)) => Ok(receipt),
             Ok(Err(_engine_ended)) => Err(outcome_unknown(id, "the node shut down before the outcome was known")),
             Err(_elapsed) => {
                 let withdrawn = self.waiters.withdraw(id.n);
                 match outcome_rx.try_recv() {
-                    Ok(applied) => Ok(applied),
+                    Ok(receipt) => Ok(receipt),
                     Err(_) if withdrawn => Err(never_sent()),
                     Err(_) => Err(outcome_unknown(id, &format!("no response within {} s", timeout.as_secs_f32()))),
                 }
@@ -190,7 +205,7 @@ impl SubmissionQueue {
         by: Principal,
         commands: Vec<Command>,
         deadline: Instant,
-    ) -> Result<(EntryId, oneshot::Receiver<Applied>), Refusal> {
+    ) -> Result<(EntryId, oneshot::Receiver<Receipt>), Refusal> {
         let mut newest = self.newest.lock();
         let id = EntryId { node: self.node, boot: self.boot, n: *newest + 1 };
         let at = self.clock.now().map_err(|error| Refusal::again(format!("{error}; nothing was done")))?;

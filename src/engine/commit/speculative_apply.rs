@@ -4,7 +4,7 @@
 //! Apply is pure, so the same records on the same state always give the same result, and nothing needs rolling back. If
 //! different records commit, as after a leader change, the speculative result is discarded.
 
-use super::pending::Applied;
+use super::pending::Receipt;
 use crate::storage::archive::Step;
 use crate::storage::audit::{AuditBatch, AuditRecorder};
 use crate::storage::replica::{AppliedRecord, ReplayError, Replica};
@@ -45,7 +45,7 @@ pub(crate) struct AppliedBatch {
     pub(crate) checkpoints: Vec<RecordCheckpoint>,
     pub(crate) events: Vec<Event>,
     /// Results for local submitters, by entry number.
-    pub(crate) results: Vec<(u64, Applied)>,
+    pub(crate) results: Vec<(u64, Receipt)>,
     pub(crate) audit_lines: Option<AuditBatch>,
     pub(crate) archive_steps: Vec<Step>,
 }
@@ -70,7 +70,7 @@ impl BatchApplier {
             batch.archive_steps.push(Step::take(&mut step));
             let id = step.entry.id;
             if id.node == self.node && id.boot == self.boot && !step.is_duplicate {
-                batch.results.push((id.n, (step.seq, step.outcome)));
+                batch.results.push((id.n, Receipt::applied(step.outcome)));
             }
         }
         Ok(batch)

@@ -4,7 +4,7 @@ mod open;
 
 use crate::commit::change_watch::ChangeWatch;
 use crate::commit::metrics::CommitMetrics;
-use crate::commit::pending::{Applied, SubmissionQueue};
+use crate::commit::pending::{Receipt, SubmissionQueue};
 use crate::commit::quorum_loss::QuorumLossDetector;
 use crate::commit::snapshots::FinalSnapshot;
 use crate::commit::view::{Events, View};
@@ -54,11 +54,11 @@ pub struct EngineOptions {
 /// The archive that an engine feeds.
 #[derive(Debug, Clone)]
 pub enum EngineArchive {
-    /// A new one in memory, which lacks the records before the log's snapshot.
+    /// A new archive in memory, which lacks the records before the log's snapshot.
     InMemory,
-    /// The engine closes it.
+    /// The engine closes this archive when it closes.
     Given(Archive),
-    /// As on a worker.
+    /// No archive, as on a worker.
     None,
 }
 
@@ -141,30 +141,29 @@ impl Engine {
     /// The engine itself returns EAGAIN or ENOSPC when nothing was done, and ETIMEDOUT, with the entry's ID, when the
     /// outcome is unknown.
     pub async fn submit(&self, by: Principal, commands: Vec<Command>) -> Result<Vec<Reply>, Refusal> {
-        check_formats(&self.state(), &commands)?;
+        check_nodes_can_read(&self.state(), &commands)?;
         let started = tokio::time::Instant::now();
         let result = self.submit_entry(by, commands).await;
         self.shared.commit_metrics.record(&result, started.elapsed());
-        let (_seq, outcome) = result?;
-        outcome
+        result?.outcome
     }
 
-    async fn submit_entry(&self, by: Principal, commands: Vec<Command>) -> Result<Applied, Refusal> {
+    async fn submit_entry(&self, by: Principal, commands: Vec<Command>) -> Result<Receipt, Refusal> {
+        // Without a quorum, a user's write fails at once. An agent's report waits for one.
         if matches!(by, Principal::User(_)) {
             self.check_quorum()?;
         }
-        let submissions = self.shared.submissions.lock().clone();
-        match submissions {
-            Some(submissions) => submissions.submit(by, commands, self.shared.options.submit_timeout).await,
-            None => Err(Refusal::again("busy: the node is going down; nothing was done")),
-        }
+        let Some(submissions) = self.shared.submissions.lock().clone() else {
+            return Err(Refusal::again("busy: the node is going down; nothing was done"));
+        };
+        submissions.submit(by, commands, self.shared.options.submit_timeout).await
     }
 
     fn check_quorum(&self) -> Result<(), Refusal> {
         self.shared.quorum_loss.check(&*self.shared.log, &self.shared.view)
     }
 
-    /// The newest state. It is immutable, and holding it does not block writers.
+    /// The newest state: an immutable value, so holding it does not block writers.
     pub fn state(&self) -> Arc<State> {
         self.shared.view.state()
     }
@@ -201,8 +200,8 @@ impl Engine {
         self.shared.view.claim()
     }
 
-    /// The hex digest of all outcomes up to the entry `seq`, if that is the newest applied entry. It is the same on all
-    /// nodes unless one has diverged.
+    /// The hex digest of all outcomes up to the entry `seq`, if that is the newest applied entry. All nodes have the
+    /// same digest unless one has diverged.
     pub fn digest_of(&self, seq: u64) -> Option<String> {
         self.shared.view.digest_of(seq).map(hex)
     }
@@ -245,7 +244,7 @@ impl Engine {
     }
 
     /// A read barrier: waits until this node has applied everything committed before the call, and returns that
-    /// sequence number. It queries the leader and appends nothing.
+    /// sequence number. This is Raft's read index: the leader is queried, and nothing is appended.
     ///
     /// Fails with EAGAIN if no majority responds in time.
     pub async fn sync(&self) -> Result<u64, Refusal> {
@@ -257,17 +256,22 @@ impl Engine {
         if injected(Mutant::StaleSync) {
             return Ok(self.state().seq());
         }
-        let catching_up = async {
-            let newest = self.shared.log.newest().await;
-            let newest = newest.map_err(|error| Refusal::again(format!("busy: no quorum: {error}")))?;
-            let mut changes = self.changes();
-            let reached = changes.wait_for(|seq| *seq >= newest).await;
-            reached.map(drop).map_err(|_ended| Refusal::again("busy: the node is going down"))?;
-            Ok(newest)
-        };
-        let timed_out =
-            |_| Refusal::again(format!("busy: no quorum: the leader did not respond within {} s", timeout.as_secs()));
-        tokio::time::timeout(timeout, catching_up).await.map_err(timed_out)?
+        match tokio::time::timeout(timeout, self.wait_for_read_index()).await {
+            Ok(reached) => reached,
+            Err(_elapsed) => {
+                let seconds = timeout.as_secs();
+                Err(Refusal::again(format!("busy: no quorum: the leader did not respond within {seconds} s")))
+            }
+        }
+    }
+
+    async fn wait_for_read_index(&self) -> Result<u64, Refusal> {
+        let newest = self.shared.log.newest().await;
+        let newest = newest.map_err(|error| Refusal::again(format!("busy: no quorum: {error}")))?;
+        if self.changes().wait_for(|seq| *seq >= newest).await.is_err() {
+            return Err(Refusal::again("busy: the node is going down"));
+        }
+        Ok(newest)
     }
 
     /// The latency and failures of this node's submissions.
@@ -384,11 +388,16 @@ impl Engine {
     async fn save_events(&self) {
         let Some(path) = self.shared.options.saved_events.clone() else { return };
         let events = self.shared.view.save_events();
-        let written =
-            tokio::time::timeout(CLOSE_TIMEOUT, blixard_util::blocking::run(move || events.write(&path))).await;
-        if !matches!(written, Ok(Ok(Ok(())))) {
-            blixard_util::warn!(?written, "cannot save the recent events; streams will not resume across this restart");
-        }
+        let writing = async {
+            let written = blixard_util::blocking::run(move || events.write(&path)).await?;
+            written.map_err(|error| error.to_string())
+        };
+        let error = match tokio::time::timeout(CLOSE_TIMEOUT, writing).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error,
+            Err(elapsed) => elapsed.to_string(),
+        };
+        blixard_util::warn!(%error, "cannot save the recent events; streams will not resume across this restart");
     }
 
     /// Stops the snapshot task, after a final snapshot if this is a clean stop.
@@ -415,14 +424,12 @@ fn backup_slot(slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> 
 }
 
 /// Rejects commands that some node cannot read until it is upgraded.
-fn check_formats(state: &State, commands: &[Command]) -> Result<(), Refusal> {
+fn check_nodes_can_read(state: &State, commands: &[Command]) -> Result<(), Refusal> {
     let needed = commands.iter().map(Command::since).max().unwrap_or_default();
-    match state.nodes.iter().find(|node| node.entry_format < needed) {
-        None => Ok(()),
-        Some(node) => Err(Refusal::again(format!(
-            "busy: node '{}' runs blixard {}, which cannot read this command yet (format {needed}): upgrade it \
-             first; nothing was done",
-            node.name, node.release
-        ))),
-    }
+    let Some(node) = state.nodes.iter().find(|node| node.entry_format < needed) else { return Ok(()) };
+    Err(Refusal::again(format!(
+        "busy: node '{}' runs blixard {}, which cannot read this command yet (format {needed}): upgrade it first; \
+         nothing was done",
+        node.name, node.release
+    )))
 }

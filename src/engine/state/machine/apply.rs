@@ -1,12 +1,12 @@
-//! Applies a log entry as a transaction: either all its commands take effect, or none.
+//! The state machine's transition function: applies a log entry as a transaction, in whole or not at all.
 //!
 //! The checks, in order:
 //! 1. The submitter is a node of the cluster. Only the bootstrap entry is exempt.
 //! 2. The entry is newer than that node's last one: it has a higher boot, or the same boot and a higher number. A
 //!    duplicate, or a late entry from a superseded boot, only advances the state's sequence number.
-//! 3. Its timestamp is not older than the node's last one. The timestamps determine the cluster's time, [`State::now`],
-//!    and with it every time in the state. No clock is read; the submitter checks that its timestamp is not too far
-//!    ahead.
+//! 3. The entry's timestamp is not older than the node's last one. The timestamps determine the cluster's time,
+//!    [`State::now`], and with it every time in the state. No clock is read; the submitter checks that its timestamp is
+//!    not too far ahead.
 //! 4. The number of commands is within the limit. An entry without commands is an abort record: it uses up its id, so
 //!    the original entry has no effect if it arrives later.
 //! 5. Each command runs in order on a copy of the state: first the idempotency key is looked up, then permissions are
@@ -35,7 +35,7 @@ impl State {
     /// Like [`State::apply`], and also returns the entry's records for the archive.
     pub fn apply_archiving(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>, Vec<ArchiveRecord>) {
         debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
-        let (next, Effects { outcome, events, archive }) = self.decide(seq, entry);
+        let (next, Effects { outcome, events, archive }) = self.apply_to_copy(seq, entry);
         debug_assert!(!next.is_check_due() || next.check().is_ok(), "{:?} after {entry:?}", next.check());
         (next, outcome, events, archive)
     }
@@ -73,10 +73,11 @@ impl State {
     /// check after each entry, once for all nodes.
     fn is_check_due(&self) -> bool {
         let objects = self.vms.iter().len() + self.users.iter().len() + self.jobs.count();
-        self.seq.is_multiple_of(if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) })
+        let period = if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) };
+        self.seq.is_multiple_of(period)
     }
 
-    fn decide(&self, seq: u64, entry: &Entry) -> (State, Effects) {
+    fn apply_to_copy(&self, seq: u64, entry: &Entry) -> (State, Effects) {
         let mut next = self.clone();
         next.seq = seq;
         if let Err(refusal) = next.admit(entry) {
@@ -106,9 +107,13 @@ impl State {
         self.nodes.record_submission(entry)?;
         if injected(Mutant::TimeBack) {
             self.now = entry.at;
+        } else if is_bootstrap {
+            self.advance_cluster_time(entry.at);
         } else {
-            self.advance_cluster_time(if is_bootstrap { entry.at } else { self.nodes.median_timestamp() });
+            // With the median, a minority of wrong clocks cannot advance the time.
+            self.advance_cluster_time(self.nodes.median_timestamp());
         }
+        // An entry without commands is an abort record.
         if entry.commands.is_empty() {
             return Err(Refusal::timed_out(
                 "interrupted: the submitter gave up waiting for the entry; nothing was done",
