@@ -1,4 +1,4 @@
-//! The handle of a ctl file, whose writes become commands.
+//! The ctl file: each write is parsed whole, and its commands are submitted as one entry.
 
 use super::evicted::recall;
 use super::handles::{OpenContext, with_line_number};
@@ -19,7 +19,7 @@ pub(super) struct CtlHandle {
 /// The parsed contents of a write to a ctl file.
 #[derive(Default)]
 pub(super) struct CtlPlan {
-    /// Each with its line number.
+    /// The commands, each with its line number.
     commands: Vec<(usize, DeferredCommand)>,
     local_actions: Vec<LocalAction>,
     /// Building one of the commands may itself store something.
@@ -41,15 +41,16 @@ pub(super) fn parse_verbs(data: &[u8]) -> Result<Vec<attrs::AttrLine>, Refusal> 
 }
 
 impl CtlPlan {
-    /// Fails at the first bad line.
+    /// Parses every line before anything is done, and fails at the first bad one.
     pub(super) fn new(open: &OpenContext, verbs: &[Verb], lines: &[attrs::AttrLine]) -> Result<CtlPlan, Refusal> {
         let state = open.server.state();
         let request = open.request(&state);
         let mut plan = CtlPlan::default();
         for line in lines {
-            match parse_verb(verbs, &request, &line.attrs)
-                .map_err(|r| with_line_number(typography::explain(r, &line.attrs), line.number, lines.len()))?
-            {
+            let parsed = parse_verb(verbs, &request, &line.attrs).map_err(|refusal| {
+                with_line_number(typography::explain(refusal, &line.attrs), line.number, lines.len())
+            })?;
+            match parsed {
                 ParsedLine::Command(command) => plan.commands.push((line.number, Box::pin(ready(Ok(command))))),
                 ParsedLine::Deferred(command) => {
                     plan.has_deferred = true;
@@ -67,7 +68,7 @@ impl CtlPlan {
         self,
         open: &OpenContext,
     ) -> Result<(Vec<(usize, Command)>, Vec<LocalAction>), Refusal> {
-        let commands = open.record_error(build(self.commands).await)?;
+        let commands = open.record_error(build_commands(self.commands).await)?;
         for extension in open.server.extensions() {
             open.record_error(extension.before_submit(&commands).await)?;
         }
@@ -79,7 +80,7 @@ impl CtlPlan {
         if self.has_deferred {
             return Err(Refusal::new(Code::Unsupported, "a preview of this verb is not supported; omit preview="));
         }
-        open.record_error(build(self.commands).await)
+        open.record_error(build_commands(self.commands).await)
     }
 }
 
@@ -103,7 +104,8 @@ impl Handle for CtlHandle {
             if !commands.is_empty() {
                 recall::submit(&open, commands).await?;
             }
-            run_actions(&open, local_actions).await.map(|()| data.len())
+            run_actions(&open, local_actions).await?;
+            Ok(data.len())
         }))
     }
 }
@@ -116,10 +118,12 @@ pub(super) async fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -
 }
 
 /// Builds the commands of a write in order, or fails at the first that cannot be built.
-async fn build(lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
-    let (count, mut commands) = (lines.len(), Vec::new());
-    for (number, command) in lines {
-        commands.push((number, command.await.map_err(|refusal| with_line_number(refusal, number, count))?));
+async fn build_commands(lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
+    let line_count = lines.len();
+    let mut commands = Vec::new();
+    for (number, building) in lines {
+        let command = building.await.map_err(|refusal| with_line_number(refusal, number, line_count))?;
+        commands.push((number, command));
     }
     Ok(commands)
 }

@@ -1,4 +1,4 @@
-//! Parses writes to ctl files: one verb per line, with its attributes. All lines of a write form one transaction.
+//! The parser of ctl files: one verb per line, with its attributes. All lines of a write form one transaction.
 
 use super::table::RequestContext;
 use blixard_engine_state::{Command, Conditions};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// One row of a ctl file's verb table.
 pub(crate) struct Verb {
     pub(crate) name: &'static str,
-    /// The attributes that it accepts.
+    /// The attributes that the verb accepts.
     pub(crate) attributes: &'static [&'static str],
     /// A one-line description for the usage text.
     pub(crate) help: &'static str,
@@ -23,9 +23,10 @@ pub(crate) struct Verb {
 pub(crate) enum VerbAction {
     /// Builds a command for the replicated log.
     Command(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
-    /// Like `Command`, for a verb that also takes `ATTR+=` and `ATTR-=`. It must refuse them where `ATTR` is no list.
+    /// Like `Command`, for a verb that also takes `ATTR+=` and `ATTR-=`. The function must refuse them where
+    /// `ATTR` is not a list.
     WithLists(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
-    /// Like `Command`, for a command that takes asynchronous work to build. That work starts after the whole write has
+    /// Like `Command`, for a command that takes asynchronous work to build. The work starts after the whole write has
     /// been validated.
     Deferred(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<DeferredCommand, Refusal>),
     /// Builds a node-local action, which runs after the whole write has been validated and its commands have taken
@@ -33,10 +34,10 @@ pub(crate) enum VerbAction {
     Local(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<LocalAction, Refusal>),
 }
 
-/// The work that builds a command. It is dropped if the write is interrupted.
+/// The work that builds a command. An interrupted write drops this future.
 pub(crate) type DeferredCommand = BoxFuture<'static, Result<Command, Refusal>>;
 
-/// A node-local action that has been validated. It does nothing until it is polled.
+/// A node-local action that has been validated, and does nothing until it is polled.
 pub(crate) type LocalAction = BoxFuture<'static, Result<(), Refusal>>;
 
 /// The attributes of a line, with their keys validated.
@@ -89,30 +90,28 @@ impl<'l> Attributes<'l> {
         key: &str,
         parse: impl Fn(&str) -> Result<T, Refusal>,
     ) -> Result<Option<T>, Refusal> {
-        self.text(key).map(|text| parse(text).map_err(prefix_with_key(key))).transpose()
+        let Some(text) = self.text(key) else { return Ok(None) };
+        match parse(text) {
+            Ok(value) => Ok(Some(value)),
+            Err(refusal) => Err(Refusal::new(refusal.code, message!("{key}=: ", refusal.to_message()))),
+        }
     }
 
     /// An attribute's value as an unsigned integer.
     pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> Result<Option<T>, Refusal> {
-        let number = |text: &str| {
-            // FromStr would accept a sign.
-            let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-            let invalid =
-                || Refusal::invalid(format!("invalid {key}={}: it must be a whole number in digits", shown(text)));
-            digits.then(|| text.parse().ok()).flatten().ok_or_else(invalid)
-        };
-        self.text(key).map(number).transpose()
+        let Some(text) = self.text(key) else { return Ok(None) };
+        // FromStr would accept a sign.
+        let is_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse() {
+            Ok(number) if is_digits => Ok(Some(number)),
+            _ => Err(Refusal::invalid(format!("invalid {key}={}: it must be a whole number in digits", shown(text)))),
+        }
     }
 
     /// `version=` and `id=`.
     pub(crate) fn conditions(&self) -> Result<Conditions, Refusal> {
         Ok(Conditions { version: self.number("version")?, key: self.text("id").map(str::to_owned) })
     }
-}
-
-/// Prefixes an error with the attribute's name.
-fn prefix_with_key(key: &str) -> impl Fn(Refusal) -> Refusal {
-    move |refusal| Refusal::new(refusal.code, message!("{key}=: ", refusal.to_message()))
 }
 
 /// A parsed ctl line.
@@ -127,21 +126,13 @@ pub(crate) enum ParsedLine {
 /// Parses a line against a verb table, without executing it.
 pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[Attr]) -> Result<ParsedLine, Refusal> {
     let Some((word, attrs)) = line.split_first() else { return Ok(ParsedLine::Empty) };
-    let names: Vec<&str> = verbs.iter().map(|v| v.name).collect();
-    if word.value.is_some() {
-        let message = format!(
-            "invalid line: it starts with '{}=' instead of a verb; the verbs are: {}",
-            shown(&word.key),
-            names.join(", ")
-        );
-        return Err(Refusal::invalid(message));
-    }
-    let verb = verbs.iter().find(|v| v.name == word.key).ok_or_else(|| unknown("verb", &word.key, &names))?;
-    if let Some(second) = attrs.iter().find(|a| a.value.is_none() && names.contains(&a.key.as_str())) {
+    let verb = find_verb(verbs, word)?;
+    let is_verb = |attr: &&Attr| attr.value.is_none() && verbs.iter().any(|verb| verb.name == attr.key);
+    if let Some(second) = attrs.iter().find(is_verb) {
         return Err(Refusal::invalid(format!("invalid line: a second verb '{}': write one verb per line", second.key)));
     }
     // A blocking write would hold up the file's other writers, because the kernel allows one at a time.
-    if attrs.iter().any(|a| a.key == "wait") {
+    if attrs.iter().any(|attr| attr.key == "wait") {
         return Err(Refusal::invalid(
             "invalid wait=: a write does not wait; read the file `wait` after it, or use `call` or blixard write --wait",
         ));
@@ -151,12 +142,25 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
         _ => Attributes::new(attrs, verb.attributes, verb.name)?,
     };
     match verb.action {
-        VerbAction::Command(command) | VerbAction::WithLists(command) => {
-            command(request, &attributes).map(ParsedLine::Command)
+        VerbAction::Command(build) | VerbAction::WithLists(build) => {
+            build(request, &attributes).map(ParsedLine::Command)
         }
-        VerbAction::Deferred(command) => command(request, &attributes).map(ParsedLine::Deferred),
-        VerbAction::Local(act) => act(request, &attributes).map(ParsedLine::Local),
+        VerbAction::Deferred(build) => build(request, &attributes).map(ParsedLine::Deferred),
+        VerbAction::Local(build) => build(request, &attributes).map(ParsedLine::Local),
     }
+}
+
+/// The verb that the first word of a line names.
+fn find_verb<'v>(verbs: &'v [Verb], word: &Attr) -> Result<&'v Verb, Refusal> {
+    let names = || Vec::from_iter(verbs.iter().map(|verb| verb.name));
+    if word.value.is_some() {
+        return Err(Refusal::invalid(format!(
+            "invalid line: it starts with '{}=' instead of a verb; the verbs are: {}",
+            shown(&word.key),
+            names().join(", ")
+        )));
+    }
+    verbs.iter().find(|verb| verb.name == word.key).ok_or_else(|| unknown("verb", &word.key, &names()))
 }
 
 /// A ctl file's usage text. Tables are static, so each is rendered once and cached by its address.
@@ -166,7 +170,7 @@ pub(crate) fn usage(verbs: &'static [Verb]) -> Bytes {
     if let Some(text) = CACHE.read().get(&table) {
         return text.clone();
     }
-    let text = Bytes::from(print(verbs));
+    let text = Bytes::from(render_usage(verbs));
     CACHE.write().insert(table, text.clone());
     text
 }
@@ -174,7 +178,7 @@ pub(crate) fn usage(verbs: &'static [Verb]) -> Bytes {
 /// The first line of every ctl file's usage text.
 pub(super) const USAGE_HEADER: &str = "# One verb a line; all lines of one write take effect, or none.\n";
 
-fn print(verbs: &[Verb]) -> String {
+fn render_usage(verbs: &[Verb]) -> String {
     let mut text = USAGE_HEADER.to_owned();
     for verb in verbs {
         let attributes: Vec<String> = verb.attributes.iter().map(|a| format!(" [{a}=...]")).collect();
@@ -186,23 +190,34 @@ fn print(verbs: &[Verb]) -> String {
 fn unknown_attribute(key: &str, known: &[&str], context: &str) -> Refusal {
     /// Nobody reads a longer list.
     const LISTED_MAX: usize = 12;
+    if known.is_empty() {
+        return Refusal::invalid(format!("invalid attribute '{}': {context} takes none", shown(key)));
+    }
     let is_for_vm = known.contains(&"ssh-key");
-    let advice = match blixard_text::nearest_attribute(key, known) {
-        _ if is_for_vm && matches!(key, "userdata" | "user-data" | "cloud-init" | "cicustom") => {
-            "user data is the VM's file 'userdata', which 'blixard launch --userdata FILE' writes".to_owned()
-        }
-        _ if is_for_vm && matches!(key, "autostart" | "onboot" | "boot.autostart") => {
-            "leave it out: a VM that runs starts again with its host, and after= orders such starts".to_owned()
-        }
-        _ if is_for_vm && context == "set" && key.trim_end_matches(['+', '-']) == "volume" => {
-            "the verbs 'attach' and 'detach' change its volumes, as in 'blixard vm attach VM VOLUME'".to_owned()
-        }
-        _ if known.is_empty() => {
-            return Refusal::invalid(format!("invalid attribute '{}': {context} takes none", shown(key)));
-        }
-        Some(near) => format!("did you mean '{near}'?"),
-        None if known.len() <= LISTED_MAX => format!("expected one of: {}", known.join(", ")),
-        None => "see the file's usage, or the command's --help, for the list".to_owned(),
+    let advice = if is_for_vm && let Some(advice) = vm_attribute_advice(key, context) {
+        advice.to_owned()
+    } else if let Some(nearest) = blixard_text::nearest_attribute(key, known) {
+        format!("did you mean '{nearest}'?")
+    } else if known.len() <= LISTED_MAX {
+        format!("expected one of: {}", known.join(", "))
+    } else {
+        "see the file's usage, or the command's --help, for the list".to_owned()
     };
     Refusal::invalid(format!("invalid attribute '{}' for {context}: {advice}", shown(key)))
+}
+
+/// Advice on the attributes that users of other VM managers expect.
+fn vm_attribute_advice(key: &str, context: &str) -> Option<&'static str> {
+    match key {
+        "userdata" | "user-data" | "cloud-init" | "cicustom" => {
+            Some("user data is the VM's file 'userdata', which 'blixard launch --userdata FILE' writes")
+        }
+        "autostart" | "onboot" | "boot.autostart" => {
+            Some("leave it out: a VM that runs starts again with its host, and after= orders such starts")
+        }
+        _ if context == "set" && key.trim_end_matches(['+', '-']) == "volume" => {
+            Some("the verbs 'attach' and 'detach' change its volumes, as in 'blixard vm attach VM VOLUME'")
+        }
+        _ => None,
+    }
 }

@@ -89,7 +89,7 @@ impl FuseFrontend {
     }
 
     /// Rejects a change of mode, owner or group. Editors set them to their current values after a save, even a failed
-    /// one. That is not passed to the tree, which would record it as the user's last mistake.
+    /// one. The tree does not get that request, because it would record it as the user's last mistake.
     fn refuse_attributes(&self, request: &Request, inode: INodeNo, wanted: [Option<u32>; 3], reply: ReplyAttr) {
         let (mounted, uid, [mode, owner, group]) = (self.mounted.clone(), uid(request), wanted);
         let refused = Completion::Later(Box::pin(async move {

@@ -63,25 +63,41 @@ impl NinepSession {
             self.fids.finish_request(number);
         }
         let mut responder = Responder { dialect: self.dialect(), tag: completed.tag, output };
-        let result = match (completed.kind, completed.result) {
-            (_, Err(Aborted)) if !completed.flushes.is_empty() => Ok(()),
-            (_, Err(Aborted)) => {
+        let sent = match completed.result {
+            Ok(Ok(result)) => self.send_result(result, completed.kind, completed.fid, &mut responder),
+            Ok(Err(refusal)) => Err(RequestError::Tree(refusal)),
+            // flush(5): the Rflush takes the place of a cancelled request's reply.
+            Err(Aborted) if !completed.flushes.is_empty() => Ok(()),
+            Err(Aborted) => {
                 Err(RequestError::Incidental(Refusal::new(Code::Interrupted, "interrupted: the fid was clunked")))
             }
-            (_, Ok(Err(refusal))) => Err(RequestError::Tree(refusal)),
-            (RequestKind::Read { count }, Ok(Ok(RequestResult::Read(data)))) => {
-                responder.send_file_read(data, count, || completed.fid.is_some_and(|fid| self.fids.may_trace_data(fid)))
-            }
-            (_, Ok(Ok(RequestResult::Read(data)))) => responder.send_read(data, 0),
-            (_, Ok(Ok(RequestResult::Wrote(count)))) => responder.send_write(count),
-            (RequestKind::Unlinkat, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Unlinkat {}),
-            (_, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Remove {}),
-            (_, Ok(Ok(RequestResult::Stat(send)))) => send(&mut responder),
         };
-        result.or_else(|failure| self.send_error(failure, &mut responder))?;
-        completed.flushes.into_iter().try_for_each(|flush| {
+        if let Err(failure) = sent {
+            self.send_error(failure, &mut responder)?;
+        }
+        for flush in completed.flushes {
             responder.tag = flush;
-            responder.reply(&Reply::Flush {})
-        })
+            responder.reply(&Reply::Flush {})?;
+        }
+        Ok(())
+    }
+
+    fn send_result(
+        &self,
+        result: RequestResult,
+        kind: RequestKind,
+        fid: Option<u32>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
+        match (result, kind) {
+            (RequestResult::Read(data), RequestKind::Read { count }) => {
+                responder.send_file_read(data, count, || fid.is_some_and(|fid| self.fids.may_trace_data(fid)))
+            }
+            (RequestResult::Read(data), _) => responder.send_read(data, 0),
+            (RequestResult::Wrote(count), _) => responder.send_write(count),
+            (RequestResult::Removed, RequestKind::Unlinkat) => responder.send(&Reply::Unlinkat {}),
+            (RequestResult::Removed, _) => responder.send(&Reply::Remove {}),
+            (RequestResult::Stat(send), _) => send(responder),
+        }
     }
 }

@@ -1,4 +1,7 @@
-//! The 9P file operations: open, read, write, readdir and remove.
+//! 9P file I/O: the handlers of open, read, write, readdir and remove.
+//!
+//! A request that the tree completes at once is answered at once. Any other is deferred, so that a blocked read or a
+//! commit does not hold up the connection.
 
 use super::error::{RequestError, frontend_error};
 use super::fids::{DirCursor, Fid, OpenFid};
@@ -15,8 +18,8 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use std::sync::Arc;
 
-/// The cookies of `.` and `..`, which the tree does not list. They are the largest values of Linux's signed offsets,
-/// which leaves all others to the tree.
+/// The cookies of `.` and `..`, which the tree does not list. The largest values of Linux's signed offsets leave
+/// all others to the tree.
 const DOT: u64 = i64::MAX.unsigned_abs() - 1;
 const DOT_DOT: u64 = i64::MAX.unsigned_abs();
 
@@ -69,6 +72,7 @@ impl NinepSession {
                     self.tree.truncate(&fid.caller, fid.qid_path, 0)?;
                 }
                 let OpenedFile { mut handle, commands, stream } = self.tree.open(&fid.caller, fid.qid_path, mode)?;
+                // Linux's client would block until the caller's buffer is full, instead of returning what has arrived.
                 if self.is_linux
                     && stream
                     && !mode.nonblock
@@ -92,10 +96,11 @@ impl NinepSession {
         responder: &mut Responder<'_>,
     ) -> Result<(), RequestError> {
         let fid = self.fids.get(number)?;
+        // Only 9P2000.L has Treaddir. The older dialects list a directory by reading it.
         if responder.dialect != Dialect::L && matches!(fid.open, Some(OpenFid::Directory(_))) {
             return self.read_directory(number, offset, count, responder);
         }
-        let (handle, mode, _) = open_file_of(fid, number)?;
+        let OpenFile { handle, mode, .. } = open_file_of(fid, number)?;
         if !mode.read {
             return Err(frontend_error(Code::BadFile, format!("invalid read: fid {number} is not open for reading")));
         }
@@ -116,25 +121,28 @@ impl NinepSession {
 
     pub(super) fn write(
         &mut self,
-        fid: u32,
+        number: u32,
         offset: u64,
         data: &[u8],
         responder: &mut Responder<'_>,
     ) -> Result<(), RequestError> {
-        let (handle, mode, commands) = open_file_of(self.fids.get(fid)?, fid)?;
+        let OpenFile { handle, mode, takes_commands } = open_file_of(self.fids.get(number)?, number)?;
         if !mode.write {
-            return Err(frontend_error(Code::BadFile, format!("invalid write: fid {fid} is not open for writing")));
+            return Err(frontend_error(Code::BadFile, format!("invalid write: fid {number} is not open for writing")));
         }
-        if commands && data.len() == self.data_max() && !data.ends_with(b"\n") {
+        // A client splits data that exceeds one message. The rest of the last line would become a command of its own.
+        let is_split_mid_line = data.len() == self.data_max() && !data.ends_with(b"\n");
+        if takes_commands && is_split_mid_line {
             return Err(frontend_error(Code::TooLong, split_write_message(data.len())));
         }
+        // The limits are checked first, because the write may take effect as soon as the handle has it.
         let request_kind = RequestKind::Write { count: data.len() };
         self.check_can_defer(request_kind)?;
         match handle.write(offset, Bytes::copy_from_slice(data)) {
             Completion::Now(count) => responder.send_write(count?),
             Completion::Later(wait) => {
                 let work = keep_open_during(handle.clone(), wait, RequestResult::Wrote);
-                self.defer(responder.tag, request_kind, Some(fid), work)
+                self.defer(responder.tag, request_kind, Some(number), work)
             }
         }
     }
@@ -235,17 +243,23 @@ impl NinepSession {
     }
 }
 
-/// The handle and mode of an open file, and whether writes to it are commands.
-fn open_file_of(fid: &Fid, number: u32) -> Result<(&Arc<dyn Handle>, OpenMode, bool), RequestError> {
+struct OpenFile<'f> {
+    handle: &'f Arc<dyn Handle>,
+    mode: OpenMode,
+    /// Each write holds whole commands, as for a ctl file.
+    takes_commands: bool,
+}
+
+fn open_file_of(fid: &Fid, number: u32) -> Result<OpenFile<'_>, RequestError> {
     match &fid.open {
-        Some(OpenFid::File { handle, mode, commands }) => Ok((handle, *mode, *commands)),
+        Some(OpenFid::File { handle, mode, commands }) => {
+            Ok(OpenFile { handle, mode: *mode, takes_commands: *commands })
+        }
         Some(OpenFid::Directory(_)) => Err(frontend_error(Code::IsDirectory, "invalid operation: it is a directory")),
         None => Err(frontend_error(Code::BadFile, format!("invalid fid: {number} is not open"))),
     }
 }
 
-/// The error for a split write. A client splits data that exceeds one message, and the rest of the last line would be
-/// parsed as a separate command.
 fn split_write_message(length: usize) -> String {
     format!(
         "the write is too long: it fills a message of {length} bytes and ends mid-line, but each write must hold \
@@ -265,8 +279,13 @@ impl ReaddirRecords {
     fn push(&mut self, qid_path: QidPath, kind: FileKind, cookie: u64, name: &str) -> bool {
         let qid = Qid { kind: qid_kind(kind), version: 0, path: qid_path.0 };
         let record = blixard_ninep::DirEntry { qid, offset: cookie, kind: dirent_kind(kind), name };
-        self.full |=
-            self.bytes.len() + record.size() > self.capacity || record.put(Dialect::L, &mut self.bytes).is_err();
+        if self.bytes.len() + record.size() > self.capacity {
+            self.full = true;
+            return false;
+        }
+        if record.put(Dialect::L, &mut self.bytes).is_err() {
+            self.full = true;
+        }
         !self.full
     }
 }
@@ -288,7 +307,7 @@ fn open_mode(flags: u32) -> Result<OpenMode, RequestError> {
         _ => return Err(frontend_error(Code::Invalid, "invalid flags: open for reading, for writing, or for both")),
     };
     let has = |flag| flags & flag != 0;
-    // O_NOFOLLOW marks a program that walks a directory, such as `cp -r`. It wants the data that exists.
-    let nonblock = has(NONBLOCK) || has(NOFOLLOW) && !write;
+    // O_NOFOLLOW marks a program that walks a directory, such as `cp -r`, and wants only the data that exists.
+    let nonblock = has(NONBLOCK) || (has(NOFOLLOW) && !write);
     Ok(OpenMode { read, write, truncate: has(TRUNCATE), append: has(APPEND), nonblock })
 }
