@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub trait LocalVms {
     /// A VM's past console output, oldest first, bounded; empty if it never ran here.
     fn console_log(&self, vm: VmId) -> Result<ConsoleLog, Refusal>;
-    /// Like that, up to the end of this generation. It is empty once two later generations have started.
+    /// The console output up to the end of this generation; empty once two later generations have started.
     fn console_log_until(&self, _vm: VmId, _generation: u64) -> Result<ConsoleLog, Refusal> {
         Ok(ConsoleLog::default())
     }

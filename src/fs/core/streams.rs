@@ -1,5 +1,5 @@
-//! Stream handles: files that block or never end. They ignore offsets. Each open has one cursor, which a write can
-//! move.
+//! Stream handles: files that block or never end. A stream ignores offsets. Each open has one cursor, which a write
+//! can move.
 //!
 //! A stream fetches the next chunk from its source once the previous one has been read. Readers of one open share the
 //! cursor, so each byte goes to exactly one of them, in order. A blocked read waits for a state change and is cancelled
@@ -99,6 +99,13 @@ impl StreamHandle {
     }
 }
 
+/// What a reader does after it has fetched a chunk.
+#[derive(PartialEq, Eq)]
+enum NextStep {
+    ReadAgain,
+    WaitForData,
+}
+
 impl StreamShared {
     fn cursor(&self) -> MutexGuard<'_, StreamCursor> {
         self.cursor.lock()
@@ -109,7 +116,7 @@ impl StreamShared {
     }
 
     /// Takes up to `count` buffered bytes. `None` means that the source must be asked.
-    fn take(&self, count: usize) -> Option<Bytes> {
+    fn take_buffered(&self, count: usize) -> Option<Bytes> {
         let mut cursor = self.cursor();
         match cursor.pending.len() {
             0 => cursor.ended.then(Bytes::new),
@@ -117,28 +124,31 @@ impl StreamShared {
         }
     }
 
-    /// Buffers a chunk, unless another reader or a write has moved the cursor. Returns true if no data is available
-    /// yet.
-    fn store(&self, generation: u64, chunk: StreamChunk) -> bool {
+    /// Buffers a chunk that was fetched at this generation of the cursor.
+    fn buffer_chunk(&self, generation: u64, chunk: StreamChunk) -> NextStep {
         let mut cursor = self.cursor();
+        // Another reader or a write has moved the cursor meanwhile, so the chunk is stale.
         if cursor.generation != generation {
-            return false;
+            return NextStep::ReadAgain;
         }
-        let no_data = chunk.text.is_empty() && chunk.upto == cursor.position.after && !chunk.end;
-        if !no_data {
-            cursor.generation += 1;
-            cursor.position.part = chunk.part;
-            (cursor.position.after, cursor.pending, cursor.ended) = (chunk.upto, chunk.text, chunk.end);
+        if chunk.text.is_empty() && chunk.upto == cursor.position.after && !chunk.end {
+            return NextStep::WaitForData;
         }
-        no_data
+        cursor.generation += 1;
+        cursor.position.after = chunk.upto;
+        cursor.position.part = chunk.part;
+        cursor.pending = chunk.text;
+        cursor.ended = chunk.end;
+        NextStep::ReadAgain
     }
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
         let (mut changes, mut repositioned) = (self.engine().changes(), self.repositioned.subscribe());
         loop {
+            // Both are marked as seen before the source is asked, so that no wake-up is lost.
             changes.borrow_and_update();
             repositioned.borrow_and_update();
-            if let Some(part) = self.take(count) {
+            if let Some(part) = self.take_buffered(count) {
                 return Ok(part);
             }
             let (generation, position) = {
@@ -146,7 +156,7 @@ impl StreamShared {
                 (cursor.generation, cursor.position)
             };
             let chunk = (self.source)(position).await?;
-            if !self.store(generation, chunk) {
+            if self.buffer_chunk(generation, chunk) == NextStep::ReadAgain {
                 continue;
             }
             if self.nonblock {
@@ -195,7 +205,7 @@ impl Handle for StreamHandle {
         if count == 0 {
             return Completion::Now(Ok(Bytes::new()));
         }
-        if let Some(part) = self.0.take(count) {
+        if let Some(part) = self.0.take_buffered(count) {
             return Completion::Now(Ok(part));
         }
         let shared = self.0.clone();
@@ -206,10 +216,12 @@ impl Handle for StreamHandle {
         if !self.0.resumable {
             return Completion::Now(Err(super::handles::not_open_for("writing")));
         }
-        Completion::Now(self.0.open.record_error(parse_from(&data)).map(|from| {
-            self.0.resume_from(from);
-            data.len()
-        }))
+        let from = match self.0.open.record_error(parse_from(&data)) {
+            Ok(from) => from,
+            Err(refusal) => return Completion::Now(Err(refusal)),
+        };
+        self.0.resume_from(from);
+        Completion::Now(Ok(data.len()))
     }
 }
 
@@ -286,7 +298,7 @@ pub(crate) fn healthy(request: &RequestContext<'_>, mode: OpenMode) -> Result<Ar
             None => Some("unchecked".to_owned()),
             Some(health @ (HealthState::Healthy | HealthState::Unhealthy)) => Some(health.to_string()),
             Some(HealthState::Unknown | HealthState::Degraded) => {
-                let is_off = has_exited(vm) || vm.is_settled() && vm.power.actual != ActualState::Running;
+                let is_off = has_exited(vm) || (vm.is_settled() && vm.power.actual != ActualState::Running);
                 is_off.then(|| vm.power.state_name())
             }
         }

@@ -71,10 +71,13 @@ pub(super) fn open_disk(
     disk: DiskKey,
     mode: OpenMode,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
-    let DiskKey::Named(id) = disk else { return open_at_disk(request, "disk", mode) };
-    open_at_volume(request, id, "data", mode)
+    match disk {
+        DiskKey::Root(_) => open_at_disk(request, "disk", mode),
+        DiskKey::Named(id) => open_at_volume(request, id, "data", mode),
+    }
 }
 
+/// Like [`open_disk`], for any file of a volume.
 pub(super) fn open_at_volume(
     request: &RequestContext<'_>,
     id: VolumeId,
@@ -82,9 +85,10 @@ pub(super) fn open_at_volume(
     mode: OpenMode,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let volume = request.state.volumes.existing(id)?;
-    let node = volume.node.filter(|node| *node != request.server.node()).and_then(|id| request.state.nodes.get(id));
+    let Some(node) = volume.node.filter(|node| *node != request.server.node()) else { return Ok(None) };
+    let Some(node) = request.state.nodes.get(node) else { return Ok(None) };
     let moved = || format!("volume '{}' has moved to another node; try again", volume.name);
-    node.map(|node| open_at(request, node, format!("volumes/{}/{file}", volume.name), mode, None, moved)).transpose()
+    open_at(request, node, format!("volumes/{}/{file}", volume.name), mode, None, moved).map(Some)
 }
 
 /// Like [`open_disk`], for any file of the VM that is made from its disk.
@@ -111,7 +115,7 @@ pub(super) fn open_image(
     let holders = image.nodes.iter().filter_map(|id| request.state.nodes.get(*id));
     let node = holders.max_by_key(|node| node.is_live()).ok_or_else(blixard_fs_tree::gone)?;
     let absent = || format!("this node has no copy of image '{}'", image.name);
-    let forwarded = forwarded(request, node, format!("images/{}/data", image.name), mode, READ_TIMEOUT, absent)?;
+    let forwarded = forwarded_file(request, node, format!("images/{}/data", image.name), mode, READ_TIMEOUT, absent)?;
     Ok(Arc::new(SeekableHandle(forwarded)))
 }
 
@@ -176,10 +180,10 @@ pub(super) fn open_at(
     read_timeout: ReadTimeout,
     misrouted: impl FnOnce() -> String,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(ForwardedStream(forwarded(request, node, path, mode, read_timeout, misrouted)?)))
+    Ok(Arc::new(ForwardedStream(forwarded_file(request, node, path, mode, read_timeout, misrouted)?)))
 }
 
-fn forwarded(
+fn forwarded_file(
     request: &RequestContext<'_>,
     node: &Node,
     path: String,
@@ -190,66 +194,62 @@ fn forwarded(
     if request.caller.authenticated_by == AUTH_BY_NODE {
         return Err(Refusal::new(Code::HostDown, misrouted()));
     }
-    let (node, remote, cursor) = (node.clone(), OnceCell::new(), Mutex::new(0));
-    let forwarded = ForwardedFile { open: OpenContext::of(request), path, mode, read_timeout, node, remote, cursor };
-    Ok(Arc::new(forwarded))
+    Ok(Arc::new(ForwardedFile {
+        open: OpenContext::of(request),
+        path,
+        mode,
+        read_timeout,
+        node: node.clone(),
+        remote: OnceCell::new(),
+        cursor: Mutex::new(0),
+    }))
 }
 
 impl ForwardedFile {
+    /// The file on the other node, which the first call opens.
     async fn remote(&self) -> Result<&(Arc<PeerConnection>, ClientFile), Refusal> {
-        let connect = || async {
-            let node = &self.node;
-            if node.address.is_empty() {
-                return Err(Refusal::new(Code::HostDown, format!("node '{}' has no peer address", node.name)));
-            }
-            let dial = format!("tls!{}", node.address).parse()?;
-            let server = &self.open.server;
-            let removed = server.engine().state().nodes.removed_ids().collect();
-            let target = PeerKey { dial, user: self.open.caller.user.clone(), removed };
-            let flags = match self.mode {
-                OpenMode { read: true, write: true, .. } => flags::READ_WRITE,
-                OpenMode { write: true, .. } => flags::WRITE_ONLY,
-                _ => flags::READ_ONLY,
-            };
-            let nonblock = if self.mode.nonblock { flags::NONBLOCK } else { 0 };
-            let opened = server.peer_pool().open(&target, server.identity(), &self.path, flags | nonblock);
-            let opened = match node.is_live() {
-                true => {
-                    let seq = server.state().seq();
-                    server.peer_pool().catch_up(&target, server.identity(), seq).await;
-                    opened.await
-                }
-                // Try briefly anyway: the node may still be reachable from here.
-                false => match timeout(LOST_NODE_OPEN_TIMEOUT, opened).await {
-                    Ok(opened) => opened,
-                    Err(_elapsed) => {
-                        server.peer_pool().forget(&target);
-                        let message = format!("the file is on node '{}', which is lost or down", node.name);
-                        return Err(Refusal::new(Code::HostDown, message));
-                    }
-                },
-            };
-            opened.map_err(|error| self.refusal(&error))
-        };
-        self.remote.get_or_try_init(connect).await
+        self.remote.get_or_try_init(|| self.open_remote()).await
     }
 
-    fn refusal(&self, error: &ClientError) -> Refusal {
+    async fn open_remote(&self) -> Result<(Arc<PeerConnection>, ClientFile), Refusal> {
+        let (node, server) = (&self.node, &self.open.server);
+        if node.address.is_empty() {
+            return Err(Refusal::new(Code::HostDown, format!("node '{}' has no peer address", node.name)));
+        }
+        let dial = format!("tls!{}", node.address).parse()?;
+        let removed = server.engine().state().nodes.removed_ids().collect();
+        let target = PeerKey { dial, user: self.open.caller.user.clone(), removed };
+        let opening = server.peer_pool().open(&target, server.identity(), &self.path, open_flags(self.mode));
+
+        if node.is_live() {
+            // The other node may not have applied the entry that created the file yet.
+            let seq = server.state().seq();
+            server.peer_pool().catch_up(&target, server.identity(), seq).await;
+            return opening.await.map_err(|error| self.to_refusal(&error));
+        }
+        // A lost node may still be reachable from here, so it gets a brief attempt.
+        let Ok(opened) = timeout(LOST_NODE_OPEN_TIMEOUT, opening).await else {
+            server.peer_pool().forget(&target);
+            let message = format!("the file is on node '{}', which is lost or down", node.name);
+            return Err(Refusal::new(Code::HostDown, message));
+        };
+        opened.map_err(|error| self.to_refusal(&error))
+    }
+
+    /// A refusal by the other node keeps its errno. Any other error means that the node cannot be reached.
+    fn to_refusal(&self, error: &ClientError) -> Refusal {
+        let node = &self.node.name;
+        let (ClientError::Refused { errno } | ClientError::Explained { errno, .. }) = error else {
+            let message = format!("node '{node}', which has the file, cannot be reached: {error}");
+            return Refusal::new(Code::HostDown, message);
+        };
         let parts = match error {
             ClientError::Explained { record: Some(record), .. } => record.parts.clone(),
             _ => None,
         };
-        let (node, cause) = (&self.node.name, parts.unwrap_or_else(|| error.to_string().into()));
-        let message = message!("node '{node}', which has the file, reports: ", cause);
-        match error {
-            ClientError::Refused { errno } | ClientError::Explained { errno, .. } => {
-                Refusal::new(Code::from_errno(*errno).unwrap_or(Code::Fault), message)
-            }
-            _ => Refusal::new(
-                Code::HostDown,
-                format!("node '{}', which has the file, cannot be reached: {error}", self.node.name),
-            ),
-        }
+        let cause = parts.unwrap_or_else(|| error.to_string().into());
+        let code = Code::from_errno(*errno).unwrap_or(Code::Fault);
+        Refusal::new(code, message!("node '{node}', which has the file, reports: ", cause))
     }
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
@@ -257,7 +257,7 @@ impl ForwardedFile {
         let from = *self.cursor.lock();
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let read = file.read_stream(from, count, self.read_timeout).await;
-        let data = peer.explained(&self.path, read).await.map_err(|error| self.refusal(&error))?;
+        let data = peer.explained(&self.path, read).await.map_err(|error| self.to_refusal(&error))?;
         *self.cursor.lock() = from + data.len() as u64;
         Ok(data)
     }
@@ -274,15 +274,26 @@ impl ForwardedFile {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let (_, file) = self.remote().await?;
         let data = file.read_some(request.encode(), count, self.read_timeout).await;
-        data.map_err(|error| self.refusal(&error))
+        data.map_err(|error| self.to_refusal(&error))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<usize, Refusal> {
+        // A stream has no offsets, except for the two that are signals.
         let offset = if matches!(offset, ABORT_OFFSET | CONFIRM_OFFSET) { offset } else { 0 };
         let (peer, file) = self.remote().await?;
-        peer.explained(&self.path, file.write(offset, &data).await).await.map_err(|error| self.refusal(&error))?;
+        let written = file.write(offset, &data).await;
+        peer.explained(&self.path, written).await.map_err(|error| self.to_refusal(&error))?;
         Ok(data.len())
     }
+}
+
+fn open_flags(mode: OpenMode) -> u32 {
+    let access = match (mode.read, mode.write) {
+        (true, true) => flags::READ_WRITE,
+        (false, true) => flags::WRITE_ONLY,
+        (_, false) => flags::READ_ONLY,
+    };
+    if mode.nonblock { access | flags::NONBLOCK } else { access }
 }
 
 /// A short text file on another node, for a file that gathers those of several.
@@ -298,7 +309,8 @@ impl PeerText {
         path: String,
         mode: OpenMode,
     ) -> Result<PeerText, Refusal> {
-        forwarded(request, node, path, mode, READ_TIMEOUT, || "only a user can ask for this".to_owned()).map(PeerText)
+        forwarded_file(request, node, path, mode, READ_TIMEOUT, || "only a user can ask for this".to_owned())
+            .map(PeerText)
     }
 
     pub(super) async fn read(self) -> Result<String, Refusal> {
@@ -324,7 +336,7 @@ impl Handle for SeekableHandle {
             let read = async {
                 let (peer, file) = forwarded.remote().await?;
                 let read = file.read_some(offset, count, forwarded.read_timeout).await;
-                peer.explained(&forwarded.path, read).await.map_err(|error| forwarded.refusal(&error))
+                peer.explained(&forwarded.path, read).await.map_err(|error| forwarded.to_refusal(&error))
             };
             forwarded.open.record_error(read.await)
         }))
@@ -335,6 +347,7 @@ impl Handle for SeekableHandle {
     }
 }
 
+/// A forwarded file that is read at its cursor.
 struct ForwardedStream(Arc<ForwardedFile>);
 
 impl Handle for ForwardedStream {

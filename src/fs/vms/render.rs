@@ -1,4 +1,4 @@
-//! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
+//! The text files of a VM: `status`, `spec`, `why`, `json` and its row in `list`.
 
 use super::{devices, migration, recovery, views};
 use crate::core::json;
@@ -28,8 +28,8 @@ pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&
     snapshots.iter().find(|snapshot| u64::from(snapshot.number) == number)
 }
 
-/// With the names of their volumes, which in a copy of a VM are not the serials.
-fn mounts(state: &State, vm: &Vm) -> Vec<Mount> {
+/// The VM's mounts, each with the name of its volume. The spec has the serial, which differs in a copy of a VM.
+fn mounts_by_volume_name(state: &State, vm: &Vm) -> Vec<Mount> {
     let mut mounts = vm.effective_spec().service.mounts.clone();
     for mount in &mut mounts {
         let mut plugs = vm.devices.plugs.iter().filter(|plug| plug.name() == mount.volume);
@@ -53,10 +53,10 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut view = views::without_details(request.state, vm);
     views::add_messages(&mut view, request, vm);
     let text = activity_lines(&view, vm);
-    let text = attribute_lines(text, &view, request.state, vm)
+    let text = add_attribute_lines(text, &view, request.state, vm)
         .line("created", view.created)
         .line("changed", view.changed)
-        .optional_line("failures", Some(view.failures).filter(|count| *count > 0))
+        .optional_line("failures", (view.failures > 0).then_some(view.failures))
         .optional_line("retry", view.retry)
         .optional_line("warning", view.warning)
         .optional_line("error", view.error);
@@ -88,8 +88,8 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("update", view.update.as_ref())
         .optional_line("update-error", view.update_error.as_ref())
         .optional_line("update-fallback", view.update_fallback.as_ref())
-        .optional_line("update-snapshots", blixard_text::comma_list::print_any(&view.update_snapshots))
-        .optional_line("update-first-snapshots", blixard_text::comma_list::print_any(&view.update_first_snapshots))
+        .optional_line("update-snapshots", comma_list::print_any(&view.update_snapshots))
+        .optional_line("update-first-snapshots", comma_list::print_any(&view.update_first_snapshots))
         .optional_line("rollback-to", view.rollback_to.as_ref())
         .optional_line("operations", word_list(&view.operations))
         .optional_line("why", view.why.as_ref())
@@ -102,8 +102,8 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
         .optional_line("guest-addresses", word_list(&view.guest_addresses))
         .optional_line("service", view.service.as_ref())
         .optional_line("file-systems", word_list(&file_systems))
-        .optional_line("awaited-shares", blixard_text::comma_list::print_any(&view.awaited_shares))
-        .optional_line("unmounted-data", blixard_text::comma_list::print_any(&view.unmounted_data))
+        .optional_line("awaited-shares", comma_list::print_any(&view.awaited_shares))
+        .optional_line("unmounted-data", comma_list::print_any(&view.unmounted_data))
         .optional_line("health", view.health.as_ref())
         .optional_line("health-action", health_action(vm))
         .optional_line("cloud-init", view.cloud_init.as_ref())
@@ -117,16 +117,17 @@ fn activity_lines(view: &view::Vm, vm: &Vm) -> KeyValues {
 }
 
 /// Unlike `spec` in the view, these lines have the attributes that a running VM was started with.
-fn attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> KeyValues {
+fn add_attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm) -> KeyValues {
     let current = vm.effective_spec();
+    let file_paths = Vec::from_iter(current.service.files.iter().map(|file| &file.place.path));
     let text = text
         .line("image", &current.image)
         .optional_line("image-sha256", view.image_sha256.as_ref())
         .optional_line("newer-image", view.newer_image.as_ref())
         .optional_line("previous-image", view.previous_image.as_ref())
         .optional_line("first-image", view.first_image.as_ref())
-        .optional_line("mounts", word_list(&mounts(state, vm)))
-        .optional_line("files", word_list(&Vec::from_iter(current.service.files.iter().map(|file| &file.place.path))))
+        .optional_line("mounts", word_list(&mounts_by_volume_name(state, vm)))
+        .optional_line("files", word_list(&file_paths))
         .optional_line("after", comma_list::print_any(&vm.spec.service.after))
         .optional_line("os", current.os)
         .optional_line("uuid", current.uuid.as_deref())
@@ -179,7 +180,7 @@ pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", vm(request)?.power.state_name()))
 }
 
-/// The `why` file. Its text can change with the nodes while the VM does not.
+/// The `why` file, whose text can change with the nodes while the VM does not.
 pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(request.state.explain_vm(vm(request)?))
 }
@@ -204,7 +205,7 @@ pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(json::print_presorted(&view))
 }
 
-/// All users share this text, so it has no commands of checks.
+/// All users share this text, so it omits the commands of the VMs' checks.
 pub(crate) static ALL_JSON: Listing = Listing {
     count: |state| state.vms.iter().len(),
     format: ListingFormat::Json(|state, reader, after| {
@@ -243,13 +244,14 @@ pub(crate) static LIST: Listing = Listing {
                     .vms
                     .after(VmId(after))
                     .filter(move |vm| reader.sees(state, vm.id))
-                    .map(|vm| (vm.id.0, cells(state, vm))),
+                    .map(|vm| (vm.id.0, list_cells(state, vm))),
             )
         },
     ),
 };
 
-fn cells(state: &State, vm: &Vm) -> Vec<String> {
+/// The VM's row in `list`, in the order of the columns of [`LIST`].
+fn list_cells(state: &State, vm: &Vm) -> Vec<String> {
     let row = views::row(state, vm);
     vec![
         row.id.to_string(),

@@ -1,7 +1,7 @@
-//! A preview of the state with exits that a node has observed but cannot commit, for example without a quorum.
+//! A read overlay: the state with the exits that a node has observed but cannot commit, for example without a quorum.
 //!
-//! The preview is for that node's readers only. It is never stored or applied to, and nothing follows from it: no VM is
-//! restarted and no dependent job is released.
+//! Only that node's readers see this preview. No entry is applied to it and it is never stored, so it restarts no VM
+//! and releases no dependent job.
 
 use crate::transaction::Transaction;
 use crate::transaction::context::Context;
@@ -53,37 +53,50 @@ impl State {
     /// The preview with these exits, each of which this state [lacks](State::lacks_exit).
     pub fn with_exits<'e>(&self, exits: impl Iterator<Item = &'e Command>) -> State {
         let mut preview = self.clone();
-        // Its events are discarded.
+        // The context collects events, which a preview discards.
         let mut cx = Context::new(self.seq, self.now, EntryId { node: NodeId(0), boot: 0, n: 0 });
         for exit in exits {
-            let kind = match exit {
+            match exit {
                 Command::VmReport { vm, report, .. } => {
-                    let Some(vm) = self.vms.get(*vm) else { continue };
-                    let mut tx =
-                        Transaction { state: &mut preview, cx: &mut cx, by: &Principal::Agent, jobs_changed: 0 };
-                    tx.update_vm(vm.id, |_, shown| {
-                        **shown = vm.after_exit(report);
-                        VmTransition::Bookkeeping
-                    });
-                    ObjectKind::Vm
+                    if let Some(vm) = self.vms.get(*vm) {
+                        preview.overlay_vm_exit(&mut cx, vm, report);
+                    }
                 }
                 Command::JobReport { job, report, .. } => {
-                    let Some(old) = self.jobs.get(*job) else { continue };
-                    let new = Job { changed_seq: UNCOMMITTED_SEQ, ..old.after_exit(report, self.now, self.seq) };
-                    preview.queues.index_job(Some(old), Some(&new), self.now.millis());
-                    preview.jobs.replace(new);
-                    ObjectKind::Job
+                    if let Some(job) = self.jobs.get(*job) {
+                        preview.overlay_job_exit(job, report);
+                    }
                 }
-                _ => continue,
-            };
-            preview.directories.entry(kind).or_default().objects = LastChange { seq: UNCOMMITTED_SEQ, at: self.now };
+                // No other command has an `exit_subject`.
+                _ => {}
+            }
         }
         preview
+    }
+
+    fn overlay_vm_exit(&mut self, cx: &mut Context, vm: &Vm, report: &VmReport) {
+        let mut tx = Transaction { state: self, cx, by: &Principal::Agent, jobs_changed: 0 };
+        tx.update_vm(vm.id, |_, shown| {
+            **shown = vm.after_exit(report);
+            VmTransition::Bookkeeping
+        });
+        self.mark_uncommitted(ObjectKind::Vm);
+    }
+
+    fn overlay_job_exit(&mut self, job: &Job, report: &JobReport) {
+        let ended = Job { changed_seq: UNCOMMITTED_SEQ, ..job.after_exit(report, self.now, self.seq) };
+        self.queues.index_job(Some(job), Some(&ended), self.now.millis());
+        self.jobs.replace(ended);
+        self.mark_uncommitted(ObjectKind::Job);
+    }
+
+    fn mark_uncommitted(&mut self, kind: ObjectKind) {
+        self.directories.entry(kind).or_default().objects = LastChange { seq: UNCOMMITTED_SEQ, at: self.now };
     }
 }
 
 impl Vm {
-    /// True in a preview, if its exit is not in the log yet.
+    /// True in a preview, if the VM's exit is not in the log yet.
     pub fn is_uncommitted(&self) -> bool {
         self.changed_seq == UNCOMMITTED_SEQ
     }

@@ -32,7 +32,7 @@ pub(crate) async fn jobs(server: &Server, ids: &[JobId]) -> Result<Vec<Job>, Ref
 pub(crate) async fn respond(engine: &Engine, request: &[u8]) -> Result<String, Refusal> {
     let (seq, ids) = parse_request(request)?;
     // A job that this node has not created yet would pass for removed.
-    catch_up(engine, seq).await?;
+    wait_until_applied(engine, seq).await?;
     Ok(STANDARD_NO_PAD.encode(Job::encode_all(&local_jobs(engine, ids).await?)))
 }
 
@@ -44,8 +44,11 @@ fn parse_request(request: &[u8]) -> Result<(u64, Vec<JobId>), Refusal> {
     let [line] = lines.as_slice() else { return Err(invalid()) };
     let attributes = Attributes::new(&line.attrs, &["seq", "jobs"], "jobs/evicted")?;
     let ids = attributes.text("jobs").unwrap_or_default().split(',').map(|id| id.parse().ok().map(JobId));
-    let ids = ids.collect::<Option<Vec<JobId>>>().filter(|ids| ids.len() <= BATCH_JOBS_MAX);
-    attributes.number("seq")?.zip(ids).ok_or_else(invalid)
+    let ids: Option<Vec<JobId>> = ids.collect();
+    match (attributes.number("seq")?, ids) {
+        (Some(seq), Some(ids)) if ids.len() <= BATCH_JOBS_MAX => Ok((seq, ids)),
+        _ => Err(invalid()),
+    }
 }
 
 fn decode(response: &[u8]) -> Result<Vec<Job>, Refusal> {
@@ -58,6 +61,7 @@ async fn local_jobs(engine: &Engine, mut wanted: Vec<JobId>) -> Result<Vec<Job>,
     let archive = engine.archive().ok_or_else(|| Refusal::again("this node is a worker; ask a member"))?;
     let mut found = Vec::new();
     for _ in 0..LOOKUPS_MAX {
+        // The state comes first: a job that is resident again is newer than its archived copy.
         let state = engine.state();
         found.extend(wanted.iter().filter_map(|id| state.jobs.get(*id)).map(|job| Job::clone(job)));
         wanted.retain(|id| state.jobs.evicted(*id).is_some());
@@ -73,7 +77,7 @@ async fn local_jobs(engine: &Engine, mut wanted: Vec<JobId>) -> Result<Vec<Job>,
             return Ok(found);
         }
         // The entry that dropped or replaced the others may not be visible yet.
-        catch_up(engine, archive.status().position).await?;
+        wait_until_applied(engine, archive.status().position).await?;
     }
     let first = wanted.first().map(JobId::to_string).unwrap_or_default();
     Err(Refusal::fault(format!(
@@ -81,7 +85,8 @@ async fn local_jobs(engine: &Engine, mut wanted: Vec<JobId>) -> Result<Vec<Job>,
     )))
 }
 
-async fn catch_up(engine: &Engine, seq: u64) -> Result<(), Refusal> {
+/// Waits until this node has applied the entry `seq`.
+async fn wait_until_applied(engine: &Engine, seq: u64) -> Result<(), Refusal> {
     let mut changes = engine.changes();
     let reached = async { changes.wait_for(|_| engine.state().seq() >= seq).await.is_ok() };
     match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {

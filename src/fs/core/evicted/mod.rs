@@ -1,7 +1,7 @@
-//! Evicted jobs: ended jobs of which the state keeps only a stub, and the archive the rest.
+//! Read-through of evicted jobs: ended jobs of which the state keeps only a stub, and the archive the rest.
 //!
-//! The files that need a whole job do not know about eviction. They are given a *view*: a private copy of the state in
-//! which the jobs that they show are resident again. `fetch` reads those jobs, and `recall` passes them to verbs.
+//! The files that need a whole job do not know about eviction. Each gets a *view*: a private copy of the state in
+//! which the jobs that it shows are resident again. `fetch` reads those jobs, and `recall` passes them to verbs.
 
 pub(crate) mod fetch;
 pub(super) mod recall;
@@ -28,11 +28,12 @@ pub(super) enum Span {
 }
 
 impl Span {
-    /// The first of its jobs that are evicted: as many as are fetched at once.
-    fn evicted(self, state: &State) -> Vec<JobId> {
+    /// The span's first evicted jobs: as many as are fetched at once.
+    fn first_evicted_jobs(self, state: &State) -> Vec<JobId> {
         let is_evicted = |id: &JobId| state.jobs.evicted(*id).is_some();
         match self {
-            Span::One(id) => Some(JobId(id)).into_iter().filter(is_evicted).collect(),
+            Span::One(id) if is_evicted(&JobId(id)) => vec![JobId(id)],
+            Span::One(_) => Vec::new(),
             Span::Page(after) => state.jobs.ids_after(JobId(after)).take(PAGE_OBJECTS).filter(is_evicted).collect(),
             Span::All => state.jobs.evicted_after(JobId(0)).map(|(id, _)| id).take(fetch::BATCH_JOBS_MAX).collect(),
         }
@@ -54,22 +55,30 @@ pub(super) struct Loaded {
 impl Missing {
     /// `None` if all that the file shows of the span is in memory.
     pub(super) fn of_file(state: &Arc<State>, file: QidPath, span: Span) -> Option<Missing> {
-        (QidParts::unpack(file).kind == kind::JOBS).then(|| Missing::of(state, span)).flatten()
+        if QidParts::unpack(file).kind != kind::JOBS {
+            return None;
+        }
+        Missing::of(state, span)
     }
 
     fn of(state: &Arc<State>, span: Span) -> Option<Missing> {
-        (!span.evicted(state).is_empty()).then(|| Missing { state: state.clone(), span })
+        if span.first_evicted_jobs(state).is_empty() {
+            return None;
+        }
+        Some(Missing { state: state.clone(), span })
     }
 
-    /// A job that has been retried since the state was taken is shown as it is now, and a removed one is left out.
+    /// Fetches the jobs in batches. A job that has been retried since the state was taken is shown as it is now, and a
+    /// removed one is left out.
     pub(super) async fn load(&self, server: &Server) -> Result<Loaded, Refusal> {
         let mut view = State::clone(&self.state);
         loop {
-            let ids = self.span.evicted(&view);
+            let ids = self.span.first_evicted_jobs(&view);
             if ids.is_empty() {
                 return Ok(Loaded { view: Arc::new(view), span: self.span });
             }
-            view.preview_evicted_jobs(&ids, fetch::jobs(server, &ids).await?);
+            let jobs = fetch::jobs(server, &ids).await?;
+            view.preview_evicted_jobs(&ids, jobs);
         }
     }
 }
@@ -81,11 +90,12 @@ pub(super) fn open_with_job(
     open_file: OpenFn,
 ) -> Result<Arc<dyn Handle>, Refusal> {
     let Some(missing) = Missing::of(request.state, Span::One(request.object)) else { return open_file(request, mode) };
-    let file = LateFile { open: OpenContext::of(request), mode, open_file, missing, handle: OnceCell::new() };
-    Ok(Arc::new(LateHandle(Arc::new(file))))
+    let file = LazyFile { open: OpenContext::of(request), mode, open_file, missing, handle: OnceCell::new() };
+    Ok(Arc::new(LazyHandle(Arc::new(file))))
 }
 
-struct LateFile {
+/// A file that is opened lazily, because open cannot wait for the archive.
+struct LazyFile {
     open: OpenContext,
     mode: OpenMode,
     open_file: OpenFn,
@@ -93,7 +103,7 @@ struct LateFile {
     handle: OnceCell<Arc<dyn Handle>>,
 }
 
-impl LateFile {
+impl LazyFile {
     async fn handle(&self) -> Result<&Arc<dyn Handle>, Refusal> {
         let open_file = || async {
             let loaded = self.missing.load(&self.open.server).await?;
@@ -103,9 +113,9 @@ impl LateFile {
     }
 }
 
-struct LateHandle(Arc<LateFile>);
+struct LazyHandle(Arc<LazyFile>);
 
-impl Handle for LateHandle {
+impl Handle for LazyHandle {
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let file = self.0.clone();
         Completion::Later(Box::pin(async move { file.handle().await?.read(offset, count).resolve().await }))
