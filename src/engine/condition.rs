@@ -51,7 +51,7 @@ impl Condition {
 
     /// True if the VM's error has its message already, so that a report would add nothing.
     pub fn is_shown_by(&self, vm: &Vm) -> bool {
-        vm.power.error.as_deref() == Some(self.to_string().as_str())
+        vm.power.error() == Some(self.to_string().as_str())
     }
 }
 
@@ -98,13 +98,13 @@ impl fmt::Display for Condition {
 
 /// Is the VM paused because its host has refused a write?
 pub fn is_write_blocked(vm: &Vm) -> bool {
-    vm.power.actual == ActualState::Paused
+    vm.power.actual() == ActualState::Paused
         && matches!(vm.power.condition(), Some(ConditionKind::FileSystemFull | ConditionKind::WriteFailed))
 }
 
 /// Why the last attempt to grow the VM's disk has failed. Its node tries again.
 pub fn growth_problem(vm: &Vm) -> Option<&str> {
-    if vm.power.condition() == Some(ConditionKind::GrowFailed) { vm.power.error.as_deref() } else { None }
+    if vm.power.condition() == Some(ConditionKind::GrowFailed) { vm.power.error() } else { None }
 }
 
 #[cfg(test)]

@@ -217,8 +217,8 @@ impl DiskModel {
             // The start has been superseded, so it writes to a disk that is no longer authoritative.
             return;
         }
-        let newest = self.newest.insert((DiskKey::Root(vm.id), vm.volume.id.since), self.writes);
-        if vm.power.generation == machine.generation && newest.is_some() && newest != found {
+        let newest = self.newest.insert((DiskKey::Root(vm.id), vm.volume.id().since), self.writes);
+        if vm.power.generation() == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
             world.violation(format!(
@@ -260,7 +260,7 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
             }
             world.disks().moved += u64::from(volume.is_some());
             let has_image = match disk {
-                DiskKey::Root(vm) => world.reference().state.vms.get(vm).is_some_and(|vm| vm.boot.image.is_some()),
+                DiskKey::Root(vm) => world.reference().state.vms.get(vm).is_some_and(|vm| vm.boot.image().is_some()),
                 DiskKey::Named(_) => false,
             };
             // A container's disk follows the lengths of its two companion files, which are empty here.

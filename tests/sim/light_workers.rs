@@ -220,7 +220,7 @@ impl LightWorkers {
     fn on_state_change(&mut self, world: &World, voter: usize, before: &State, state: &State) {
         let mut changed: Vec<(NodeId, VmId)> = Vec::new();
         for (old, new) in state.vms.changed_since(&before.vms) {
-            let of = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.power.node?, vm.id)));
+            let of = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.power.node()?, vm.id)));
             changed.extend([of(old), of(new)].into_iter().flatten());
         }
         changed.sort_unstable();
@@ -257,13 +257,13 @@ impl LightWorkers {
     /// Reconciles one VM that is, or was, on this worker.
     fn reconcile(&mut self, world: &World, id: NodeId, vm_id: VmId, vm: Option<&Arc<Vm>>) {
         let guest = self.all.get(&id).and_then(|worker| worker.guests.get(&vm_id)).copied();
-        let Some(vm) = vm.filter(|vm| vm.power.node == Some(id)) else { return self.remove_vm(id, vm_id) };
-        if guest.is_some_and(|guest| guest.generation != vm.power.generation) {
+        let Some(vm) = vm.filter(|vm| vm.power.is_on(id)) else { return self.remove_vm(id, vm_id) };
+        if guest.is_some_and(|guest| guest.generation != vm.power.generation()) {
             self.remove_vm(id, vm_id);
             return self.reconcile(world, id, vm_id, Some(vm));
         }
         let now = world.now();
-        match vm.power.actual {
+        match vm.power.actual() {
             ActualState::Starting if guest.is_none() => self.launch(world, id, vm),
             ActualState::Stopping => {
                 let ends_at = now + world.random().between(20, 1_500);
@@ -273,16 +273,16 @@ impl LightWorkers {
                         guest.is_up = true;
                         worker.due.insert((ends_at, vm_id));
                     }
-                    None => worker.report(vm_id, vm.power.generation, VmReport::Ended),
+                    None => worker.report(vm_id, vm.power.generation(), VmReport::Ended),
                 }
             }
             ActualState::Running | ActualState::Paused if guest.is_none() => {
-                world.violation(format!("node {id} has no process of vm {vm_id}, which is {}", vm.power.actual));
+                world.violation(format!("node {id} has no process of vm {vm_id}, which is {}", vm.power.actual()));
             }
             ActualState::Deleting => {
                 self.remove_vm(id, vm_id);
                 if let Some(worker) = self.all.get_mut(&id) {
-                    worker.report(vm_id, vm.power.generation, VmReport::Removed);
+                    worker.report(vm_id, vm.power.generation(), VmReport::Removed);
                 }
             }
             _ => {}
@@ -294,7 +294,7 @@ impl LightWorkers {
         let Some(worker) = self.all.get_mut(&id) else { return };
         worker
             .guests
-            .insert(vm.id, Guest { generation: vm.power.generation, fenced: vm.power.run.fenced, is_up: false });
+            .insert(vm.id, Guest { generation: vm.power.generation(), fenced: vm.power.run().fenced, is_up: false });
         worker.due.insert((up_at, vm.id));
         let other = self.processes.insert(vm.id, id);
         let others = other.map(|node| node.0).or_else(|| world.vms().host_of(vm.id.0).map(|host| host as u64 + 1));

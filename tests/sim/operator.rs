@@ -53,7 +53,7 @@ fn troubles_heirs(world: &World) -> bool {
 }
 
 fn has_staying_vm_with_snapshot(state: &State, node: NodeId) -> bool {
-    let mut vms = state.vms.iter().filter(|vm| vm.power.node == Some(node) && vm.power.is_active());
+    let mut vms = state.vms.iter().filter(|vm| vm.power.is_on(node) && vm.power.is_active());
     vms.any(|vm| vm.spec.ha == HaPolicy::Stay && !vm.volume.snapshots.is_empty())
 }
 
@@ -67,7 +67,7 @@ fn cordon_heir(state: &State) -> Option<Command> {
 /// These removals wait for the dead node.
 fn remove_snapshots_on(simulation: &mut Simulation, dead: NodeId) {
     let state = simulation.world.reference().state.clone();
-    for vm in state.vms.iter().filter(|vm| vm.power.node == Some(dead)) {
+    for vm in state.vms.iter().filter(|vm| vm.power.is_on(dead)) {
         let Some(snapshot) = vm.volume.snapshots.first() else { continue };
         let verb = VmVerb::RemoveSnapshot { name: snapshot.name.to_string() };
         simulation.submit_detached(root(), vec![Command::Vm { vm: vm.id, verb, conditions: Conditions::default() }]);

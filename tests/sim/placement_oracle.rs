@@ -20,11 +20,11 @@ pub struct PlacementOracle {
 
 /// Whether the VM has a process, or may get one again without a user request.
 fn uses_capacity(vm: &Vm) -> bool {
-    match vm.power.actual {
+    match vm.power.actual() {
         ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping => true,
-        ActualState::Failed => vm.power.retries.due_ms.is_some(),
+        ActualState::Failed => vm.power.retries().due_ms.is_some(),
         ActualState::Stopped => {
-            (vm.power.is_asleep() || vm.operations.update().is_some()) && vm.power.run.allocated_bytes > 0
+            (vm.power.is_asleep() || vm.operations.update().is_some()) && vm.power.run().allocated_bytes > 0
         }
         _ => false,
     }
@@ -32,7 +32,7 @@ fn uses_capacity(vm: &Vm) -> bool {
 
 /// Whether the VM's current generation needs capacity on the node.
 fn runs_at(vm: &Vm, node: NodeId) -> bool {
-    [vm.power.node, vm.operations.migration_target()].contains(&Some(node)) && uses_capacity(vm)
+    [vm.power.node(), vm.operations.migration_target()].contains(&Some(node)) && uses_capacity(vm)
 }
 
 fn is_at(vm: &Vm, node: NodeId) -> bool {
@@ -87,8 +87,8 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
 fn contested_hostdev<'v>(state: &State, vm: &'v Vm, node: NodeId) -> Option<&'v str> {
     let others = || state.vms.iter().filter(|other| other.id != vm.id && is_at(other, node));
     let is_taken =
-        |name: &&str| others().flat_map(|other| &other.devices.plugs).any(|plug| plug.hostdev() == Some(*name));
-    vm.devices.plugs.iter().filter_map(Plug::hostdev).find(is_taken)
+        |name: &&str| others().flat_map(|other| other.devices.plugs()).any(|plug| plug.hostdev() == Some(*name));
+    vm.devices.plugs().iter().filter_map(Plug::hostdev).find(is_taken)
 }
 
 impl PlacementOracle {
@@ -118,7 +118,7 @@ impl PlacementOracle {
                 self.started_with.extend(old.map(|old| (old.id, (0, 0))));
                 continue;
             };
-            if [vm.power.node, vm.operations.reserved(), vm.operations.migration_target()]
+            if [vm.power.node(), vm.operations.reserved(), vm.operations.migration_target()]
                 .into_iter()
                 .flatten()
                 .any(|id| after.nodes.get(id).is_none())
@@ -126,33 +126,36 @@ impl PlacementOracle {
                 violations.push(format!(
                     "vm {} refers to a removed node: it is on {:?} with a reservation on {:?}",
                     vm.id,
-                    vm.power.node,
+                    vm.power.node(),
                     vm.operations.reserved()
                 ));
             }
-            for node in [vm.power.node, vm.operations.reserved()].into_iter().flatten().filter(|node| is_at(vm, *node))
+            for node in
+                [vm.power.node(), vm.operations.reserved()].into_iter().flatten().filter(|node| is_at(vm, *node))
             {
                 if let Some(name) = contested_hostdev(after, vm, node) {
                     violations.push(format!("vm {} shares hostdev {name} on node {node} with another VM", vm.id));
                 }
             }
             // A clone gets its first generation without a start.
-            if vm.power.generation > old.map_or(u64::from(vm.volume.is_unfinished_clone), |old| old.power.generation) {
+            if vm.power.generation()
+                > old.map_or(u64::from(vm.volume.is_unfinished_clone()), |old| old.power.generation())
+            {
                 self.placed += 1;
                 self.started_with
                     .insert(vm.id, (vm.effective_spec().memory_bytes, u64::from(vm.effective_spec().cpus)));
-                nodes.extend(vm.power.node);
+                nodes.extend(vm.power.node());
                 // A user restart keeps the VM on its node, and so does any restart during a disk job.
                 let in_disk_job = old.is_some_and(|old| {
-                    old.power.is_active() && old.operations.disk_job().is_some() && old.power.node == vm.power.node
+                    old.power.is_active() && old.operations.disk_job().is_some() && old.power.node() == vm.power.node()
                 });
                 let wakes_in_place = old.is_some_and(|old| {
-                    (old.power.is_asleep() || old.is_falling_asleep()) && old.power.node == vm.power.node
+                    (old.power.is_asleep() || old.is_falling_asleep()) && old.power.node() == vm.power.node()
                 });
                 let is_updated =
-                    old.is_some_and(|old| old.operations.update().is_some() && old.power.node == vm.power.node);
+                    old.is_some_and(|old| old.operations.update().is_some() && old.power.node() == vm.power.node());
                 let stays = in_disk_job || wakes_in_place || is_updated || is_restarted(entry, vm.id);
-                violations.extend(vm.power.node.filter(|_| !stays).and_then(|id| check_placement(after, vm, id)));
+                violations.extend(vm.power.node().filter(|_| !stays).and_then(|id| check_placement(after, vm, id)));
             }
             if let Some(old) = old {
                 self.migrations.record(before, old, vm);
@@ -167,14 +170,15 @@ impl PlacementOracle {
             let previous_move = old.and_then(|old| old.operations.disk_move());
             if vm.operations.disk_move().is_some()
                 && vm.operations.disk_move() != previous_move
-                && old.is_some_and(|old| old.power.generation == vm.power.generation)
+                && old.is_some_and(|old| old.power.generation() == vm.power.generation())
             {
                 self.moves += 1;
                 // Affinity only applies when the VM starts.
                 let mut without_affinity = Vm::clone(vm);
                 let constraints = &mut Arc::make_mut(&mut without_affinity.spec).constraints;
                 (constraints.affinity, constraints.anti_affinity) = (None, None);
-                violations.extend(vm.power.node.and_then(|id| check_placement(after, &Arc::new(without_affinity), id)));
+                violations
+                    .extend(vm.power.node().and_then(|id| check_placement(after, &Arc::new(without_affinity), id)));
             }
             if let Some(id) =
                 vm.operations.reserved().filter(|id| old.is_none_or(|old| old.operations.reserved() != Some(*id)))
@@ -182,7 +186,7 @@ impl PlacementOracle {
                 self.moves += 1;
                 nodes.insert(id);
                 violations.extend(check_placement(after, vm, id));
-                let from = vm.power.node.and_then(|id| after.nodes.get(id));
+                let from = vm.power.node().and_then(|id| after.nodes.get(id));
                 if !from.is_some_and(|node| {
                     matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving)
                 }) {
@@ -219,7 +223,8 @@ impl PlacementOracle {
 
     /// Finds a node that could take a waiting VM.
     pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
-        let disk_at = vm.operations.disk_move().map(|disk| disk.from).or(vm.power.node).filter(|_| vm.has_local_disk());
+        let disk_at =
+            vm.operations.disk_move().map(|disk| disk.from).or(vm.power.node()).filter(|_| vm.has_local_disk());
         // A drained or leaving node hands its disks over.
         let releases_disks = |node: &Node| {
             let is_left = matches!(
@@ -238,8 +243,7 @@ impl PlacementOracle {
                 && contested_hostdev(state, vm, node.id).is_none()
                 && vm
                     .power
-                    .resume
-                    .as_ref()
+                    .resume()
                     .is_none_or(|resume| node.missing_hardware(state, &resume.memory.hardware).is_none())
                 && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
                 && cpus + u64::from(vm.spec.cpus) <= capacity(node).1

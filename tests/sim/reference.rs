@@ -196,7 +196,7 @@ impl Reference {
                 let (pending, from) =
                     (before.vms.get(*vm).filter(|vm| vm.operations.is_in_migration(*id)), entry.id.node);
                 let is_party =
-                    pending.is_some_and(|vm| [vm.power.node, vm.operations.migration_target()].contains(&Some(from)));
+                    pending.is_some_and(|vm| [vm.power.node(), vm.operations.migration_target()].contains(&Some(from)));
                 if !is_party && *reply != Reply::Unchanged {
                     world.violation(format!("entry {seq}: node {from} changed vm {vm} outside migration {id}"));
                 }
@@ -208,9 +208,9 @@ impl Reference {
                 if *reply == Reply::Unchanged || before.vms.get(*vm).is_some_and(|vm| vm.power.is_asleep()) => {}
             // An operation outlasts a restart, so its generation does not matter.
             Command::VmReport { vm, report: VmReport::DiskJob { .. } | VmReport::Irreversible { .. }, .. }
-                if before.vms.get(*vm).is_some_and(|vm| vm.power.node == Some(entry.id.node)) => {}
+                if before.vms.get(*vm).is_some_and(|vm| vm.power.is_on(entry.id.node)) => {}
             Command::VmReport { vm, generation, .. } => {
-                let known = before.vms.get(*vm).map(|vm| (vm.power.generation, vm.power.node));
+                let known = before.vms.get(*vm).map(|vm| (vm.power.generation(), vm.power.node()));
                 if known != Some((*generation, Some(entry.id.node))) {
                     world.violation(format!(
                         "entry {seq}: a report about generation {generation} of vm {vm} from node {} was accepted; \

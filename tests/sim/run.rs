@@ -469,21 +469,27 @@ impl Simulation {
         }
         // With restart=always, a VM whose volume was lost with its node keeps trying until an operator acts.
         let can_start = |vm: &Vm| {
-            vm.power.actual != ActualState::Failed || state.volumes.attached_to(vm).all(|volume| volume.node.is_some())
+            vm.power.actual() != ActualState::Failed
+                || state.volumes.attached_to(vm).all(|volume| volume.node.is_some())
         };
         if let Some(vm) =
-            state.vms.iter().find(|vm| can_start(vm) && !vm.is_settled() && vm.power.actual != ActualState::Waiting)
+            state.vms.iter().find(|vm| can_start(vm) && !vm.is_settled() && vm.power.actual() != ActualState::Waiting)
         {
             return Some(format!(
                 "vm {} is {} but should be {}: {:?}",
-                vm.id, vm.power.actual, vm.power.desired, vm.power.error
+                vm.id,
+                vm.power.actual(),
+                vm.power.desired(),
+                vm.power.error()
             ));
         }
-        for vm in state.vms.iter().filter(|vm| vm.power.actual == ActualState::Waiting) {
+        for vm in state.vms.iter().filter(|vm| vm.power.actual() == ActualState::Waiting) {
             if let Some(node) = reference.placements.find_fitting_node(state, vm) {
                 return Some(format!(
                     "vm {} is waiting although it fits on node {}: {:?}",
-                    vm.id, node.id, vm.power.placement_reason
+                    vm.id,
+                    node.id,
+                    vm.power.placement_reason()
                 ));
             }
         }
@@ -491,8 +497,8 @@ impl Simulation {
         let expected: BTreeSet<_> = state
             .vms
             .iter()
-            .filter(|vm| should(vm.power.actual))
-            .map(|vm| (vm.power.node.map_or(usize::MAX, |node| node.0 as usize - 1), vm.id.0, vm.power.generation))
+            .filter(|vm| should(vm.power.actual()))
+            .map(|vm| (vm.power.node().map_or(usize::MAX, |node| node.0 as usize - 1), vm.id.0, vm.power.generation()))
             .collect();
         let machines = self.world.vms();
         let running: BTreeSet<_> = machines.running().into_iter().collect();

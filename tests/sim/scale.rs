@@ -5,8 +5,8 @@ use crate::run::Simulation;
 use crate::world::{World, WorldConfig};
 use blixard::engine::Engine;
 use blixard::engine::state::{
-    ActualState, Command, Conditions, ENTRY_FORMAT, HaPolicy, NodeId, NodeRole, NodeScheduleState, NodeVerb, Principal,
-    Reply, State, VmId, VmSpec, VmVerb,
+    Command, Conditions, ENTRY_FORMAT, HaPolicy, NodeId, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply,
+    State, VmId, VmSpec, VmVerb,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -259,9 +259,8 @@ impl LargeCluster {
         self.run_until("all running", |cluster, state| {
             let is_there =
                 |id: Option<NodeId>| id.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live());
-            let mut started = state.vms.iter().filter(|vm| vm.power.generation > 0);
-            started.all(|vm| vm.power.actual == ActualState::Running && is_there(vm.power.node))
-                && cluster.processes_match(state)
+            let mut started = state.vms.iter().filter(|vm| vm.power.generation() > 0);
+            started.all(|vm| vm.power.is_running() && is_there(vm.power.node())) && cluster.processes_match(state)
         })
     }
 
@@ -273,7 +272,7 @@ impl LargeCluster {
         let actual: BTreeMap<VmId, NodeId> =
             self.workers.processes().iter().map(|(vm, node)| (*vm, *node)).chain(of_voters).collect();
         let expected =
-            state.vms.iter().filter(|vm| vm.power.is_active()).map(|vm| (vm.id, vm.power.node.unwrap_or(NodeId(0))));
+            state.vms.iter().filter(|vm| vm.power.is_active()).map(|vm| (vm.id, vm.power.node().unwrap_or(NodeId(0))));
         voters > 0 && actual == expected.collect()
     }
 

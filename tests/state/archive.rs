@@ -22,7 +22,7 @@ pub fn check_records(old: &State, new: &State, events: &[Event], records: &[Arch
         match record {
             ArchiveRecord::Event(row) => archived.push(row.event.clone()),
             ArchiveRecord::AttemptEnded(row) => attempts.push(row.job.id),
-            ArchiveRecord::VmRun(row) => runs.push((row.vm.id, row.vm.power.generation, row.end.is_some())),
+            ArchiveRecord::VmRun(row) => runs.push((row.vm.id, row.vm.power.generation(), row.end.is_some())),
             _ => {}
         }
     }
@@ -34,7 +34,7 @@ pub fn check_records(old: &State, new: &State, events: &[Event], records: &[Arch
         let rows = attempts.iter().filter(|id| **id == new.id).count() as u64;
         assert_eq!(rows, attempts_ended(new) - attempts_ended(old), "attempts of job {}", new.id);
     }
-    let run_of = |vm: &Vm| vm.power.run.started.map(|_| (vm.id, vm.power.generation));
+    let run_of = |vm: &Vm| vm.power.run().started.map(|_| (vm.id, vm.power.generation()));
     for (old, new) in new.vms.changed_since(&old.vms) {
         let (old, new) = (old.and_then(|vm| run_of(vm)), new.and_then(|vm| run_of(vm)));
         for (run, has_ended) in [(old, true), (new, false)].into_iter().filter(|_| old != new) {
@@ -52,7 +52,7 @@ fn describe(records: &[ArchiveRecord]) -> Vec<String> {
         }
         ArchiveRecord::VmRun(row) => {
             let outcome = row.end.as_ref().map_or("running".to_owned(), |end| format!("{:?}", end.outcome));
-            Some(format!("run {}.{} {outcome}", row.vm.id, row.vm.power.generation))
+            Some(format!("run {}.{} {outcome}", row.vm.id, row.vm.power.generation()))
         }
         ArchiveRecord::Event(_) | ArchiveRecord::Session(_) => None,
         other => Some(format!("{other:?}")),

@@ -56,7 +56,7 @@ fn a_new_vm_is_pinned_to_its_image_and_takes_its_defaults() {
     let mut cluster = with_images();
     let vm = cluster.create_vm(with_image("debian"));
     let vm = cluster.expect_vm(vm);
-    assert_eq!(vm.boot.image.as_ref().unwrap().sha256, "a".repeat(64));
+    assert_eq!(vm.boot.image().unwrap().sha256, "a".repeat(64));
     assert_eq!((vm.spec.disk_bytes, vm.spec.firmware), (Some(100 * MIB), Some(Firmware::Uefi)));
     let (default, small) = (
         cluster.create_vm(with_image("installer")),
@@ -125,7 +125,7 @@ fn a_disk_is_written_by_one_writer_while_its_vm_is_stopped() {
     assert_eq!(cluster.submit_err(user("bob"), verb(vm, VmVerb::PlaceDisk)).0, Code::Denied);
     cluster.verb(vm, VmVerb::PlaceDisk).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).power.actual),
+        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).power.actual()),
         (Some(NODE), ActualState::Stopped)
     );
 

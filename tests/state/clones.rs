@@ -80,7 +80,7 @@ fn a_clone_has_a_new_identity_and_needs_the_right_to_the_disk_and_a_quota() {
     let id = created(&mut cluster, "root", clone_of(source));
     let clone = cluster.expect_vm(id);
     assert_eq!(*clone.spec, VmSpec { cpus: 2, hardware: Some(3), ..with_disk() });
-    assert_eq!((&*clone.owner, clone.power.actual), ("root", ActualState::Stopped));
+    assert_eq!((&*clone.owner, clone.power.actual()), ("root", ActualState::Stopped));
     assert_ne!(clone.ip, ip);
 
     let quota = QuotaChanges([(QuotaResource::Disk, Some(2 * DISK_BYTES))].into());
@@ -112,8 +112,8 @@ fn a_failed_clone_never_starts_and_releases_its_source() {
     cluster.verb(clone, VmVerb::Start).unwrap();
     end_job(&mut cluster, clone, DiskJobOutcome::Failed("no space".to_owned()));
     let failed = cluster.expect_vm(clone);
-    assert!(failed.power.actual == ActualState::Stopped && failed.is_settled(), "{failed:?}");
-    assert!(failed.power.error.as_deref().unwrap().contains("no space"), "{failed:?}");
+    assert!(failed.power.actual() == ActualState::Stopped && failed.is_settled(), "{failed:?}");
+    assert!(failed.power.error().unwrap().contains("no space"), "{failed:?}");
     let (code, message) = cluster.submit_err(user("root"), verb(clone, VmVerb::Start));
     assert!(code == Code::Invalid && message.contains("not copied"), "{code:?}: {message}");
     for vm in [source, clone] {

@@ -155,7 +155,7 @@ impl Cluster {
 
     /// Submits a report about the VM's current generation.
     pub fn report(&mut self, vm: u64, report: VmReport) -> Result<Reply, Refusal> {
-        let generation = self.find_vm(vm).map_or(0, |vm| vm.power.generation);
+        let generation = self.find_vm(vm).map_or(0, |vm| vm.power.generation());
         self.submit(Principal::Agent, Command::VmReport { vm: VmId(vm), generation, report })
     }
 

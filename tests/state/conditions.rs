@@ -25,7 +25,7 @@ fn the_kind_is_stored_and_does_not_depend_on_the_wording() {
     let vm = cluster.running_vm(spec());
     cluster.report(vm, full_file_system()).unwrap();
     assert_eq!(cluster.events.last().unwrap().kind.to_string(), "trouble no room");
-    assert_eq!(cluster.expect_vm(vm).power.error.as_deref(), Some("no room"));
+    assert_eq!(cluster.expect_vm(vm).power.error(), Some("no room"));
     assert!(!is_write_blocked(cluster.expect_vm(vm)));
 
     cluster.report(vm, VmReport::Paused).unwrap();

@@ -54,7 +54,7 @@ fn devices_change_at_the_next_start_and_the_mac_stays() {
     let changes = SpecChanges { cdrom: Some("installer".into()), ..SpecChanges::default() };
     cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
     cluster.report(vm, VmReport::GuestReady).unwrap();
-    assert_eq!(cluster.expect_vm(vm).devices.fixed, before.devices.fixed);
+    assert_eq!(cluster.expect_vm(vm).devices.fixed(), before.devices.fixed());
     cluster.verb(vm, VmVerb::Restart).unwrap();
     assert_eq!(addresses(cluster.expect_vm(vm)), "net=Pci(3) cdrom0=Scsi(0)");
     assert_eq!(cluster.expect_vm(vm).mac(), before.mac());
@@ -95,7 +95,7 @@ fn a_restored_cluster_and_its_original_give_out_different_macs() {
 fn older_rules_store_no_devices_and_keep_their_macs() {
     let mut cluster = Cluster::under_rules(RULES_MIGRATION);
     let vm = cluster.running_vm(spec());
-    assert_eq!(cluster.expect_vm(vm).devices.fixed, None);
+    assert_eq!(cluster.expect_vm(vm).devices.fixed(), None);
     assert_eq!(cluster.expect_vm(vm).devices().layout, 0);
     assert_eq!(cluster.expect_vm(vm).mac().to_string(), "52:54:00:00:00:01");
 }

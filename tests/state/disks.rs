@@ -16,7 +16,7 @@ fn moving_vm() -> (Cluster, u64) {
     let mut cluster = three_nodes();
     let vm = placed_at(&mut cluster, "beta", with_disk());
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Stopping);
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(cluster.expect_vm(vm).disk_node(), Some(NodeId(2)));
     assert_ne!(node_of(&cluster, vm), Some(2));
@@ -45,25 +45,25 @@ fn vm_starts_once_its_disk_has_arrived() {
     assert_eq!(code, Code::Busy, "the node still has the authoritative copy");
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).volume.id.copy),
-        (cluster.expect_vm(vm).power.node, copied)
+        (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).volume.id().copy),
+        (cluster.expect_vm(vm).power.node(), copied)
     );
     node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap();
     assert_eq!(schedule(&cluster, 2), NodeScheduleState::Drained);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Remove));
 
     // A stopped VM moves without being started.
-    let (node, generation) = (node_of(&cluster, stopped).unwrap(), cluster.expect_vm(stopped).power.generation);
+    let (node, generation) = (node_of(&cluster, stopped).unwrap(), cluster.expect_vm(stopped).power.generation());
     cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Drain));
     assert_eq!(
-        (cluster.expect_vm(stopped).power.actual, cluster.expect_vm(stopped).power.generation),
+        (cluster.expect_vm(stopped).power.actual(), cluster.expect_vm(stopped).power.generation()),
         (ActualState::Stopped, generation)
     );
     assert_ne!(node_of(&cluster, stopped), Some(node));
     assert_eq!(schedule(&cluster, node), NodeScheduleState::Draining);
     let copied = copy(&cluster, stopped);
     node_report(&mut cluster, stopped, VmReport::DiskHere { copy: copied }).unwrap();
-    assert_eq!(cluster.expect_vm(stopped).disk_node(), cluster.expect_vm(stopped).power.node);
+    assert_eq!(cluster.expect_vm(stopped).disk_node(), cluster.expect_vm(stopped).power.node());
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn disk_stays_at_the_source_if_the_target_is_lost() {
     let new_target = node_of(&cluster, vm).unwrap();
     assert!(new_target != target && new_target != 2, "{:?}", cluster.expect_vm(vm));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).disk_node()),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).disk_node()),
         (ActualState::Starting, Some(NodeId(2)))
     );
     assert_ne!(copy(&cluster, vm), copied, "the lost node's copy is superseded");
@@ -84,7 +84,7 @@ fn disk_stays_at_the_source_if_the_target_is_lost() {
     let late = VmReport::DiskHere { copy: copied };
     let command = Command::VmReport {
         vm: cluster.expect_vm(vm).id,
-        generation: cluster.expect_vm(vm).power.generation,
+        generation: cluster.expect_vm(vm).power.generation(),
         report: late,
     };
     assert!(submit_from(&mut cluster, target, command).is_err());
@@ -97,28 +97,28 @@ fn disk_move_is_cancelled_by_undrain() {
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).disk_node()),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).disk_node()),
         (ActualState::Stopped, Some(NodeId(2)))
     );
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     cluster.verb(vm, VmVerb::Start).unwrap();
     assert_eq!((node_of(&cluster, vm), cluster.expect_vm(vm).operations.disk_move()), (Some(2), None));
-    assert_eq!(cluster.expect_vm(vm).volume.id.copy, 0, "the original copy is used");
+    assert_eq!(cluster.expect_vm(vm).volume.id().copy, 0, "the original copy is used");
 }
 
 #[test]
 fn disk_is_lost_when_its_source_node_is_forgotten() {
     let (mut cluster, vm) = moving_vm();
-    let before = cluster.expect_vm(vm).volume.id;
+    let before = cluster.expect_vm(vm).volume.id();
     expire_lease(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Starting, "its node may come back");
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Starting, "its node may come back");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).operations.disk_move()),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).operations.disk_move()),
         (ActualState::Stopped, None)
     );
-    assert!(cluster.expect_vm(vm).power.error.as_ref().unwrap().contains("its disk was on node 'beta'"));
-    assert_ne!(cluster.expect_vm(vm).volume.id, before, "the forgotten node's copy is superseded");
+    assert!(cluster.expect_vm(vm).power.error().unwrap().contains("its disk was on node 'beta'"));
+    assert_ne!(cluster.expect_vm(vm).volume.id(), before, "the forgotten node's copy is superseded");
     cluster.verb(vm, VmVerb::Start).unwrap();
 }
 
@@ -130,22 +130,22 @@ fn failed_copy_does_not_block_diskless_vms() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(other).power.actual),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(other).power.actual()),
         (ActualState::Starting, ActualState::Running)
     );
     let late = VmReport::DiskLate { copy: copy(&cluster, vm), reason: "it can't be read".to_owned() };
     node_report(&mut cluster, vm, late.clone()).unwrap();
-    assert_eq!(cluster.expect_vm(other).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(other).power.actual(), ActualState::Stopping);
     assert_eq!(node_report(&mut cluster, vm, late), Ok(vec![Reply::Unchanged]));
     // But no running VM is stopped whose disk would probably fail to copy too.
     node_report(&mut cluster, other, VmReport::Ended).unwrap();
     node_report(&mut cluster, other, VmReport::Started { pid: 4 }).unwrap();
-    assert_eq!(cluster.expect_vm(third).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(third).power.actual(), ActualState::Running);
     let stays = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert!(stays.iter().any(|(id, reason)| id.0 == third && reason.contains("cannot be copied yet")), "{stays:?}");
     let copied = copy(&cluster, vm);
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();
-    assert_eq!(cluster.expect_vm(third).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(third).power.actual(), ActualState::Stopping);
 }
 
 #[test]

@@ -173,7 +173,7 @@ fn idempotency_key_replays_the_first_reply_for_a_day() {
     let new = |name: &str| Command::VmNew { name: keyed(name), spec: spec(), key: keyed("new") };
     for _ in 0..3 {
         assert_eq!(cluster.submit_ok(user("root"), restart("once")), Reply::Done);
-        assert_eq!(cluster.expect_vm(vm).power.generation, 2);
+        assert_eq!(cluster.expect_vm(vm).power.generation(), 2);
         assert_eq!(cluster.submit_ok(user("root"), new("web")), Reply::Created(vm + 1));
     }
     let (code, message) = cluster.submit_err(user("root"), new("db"));
@@ -186,7 +186,7 @@ fn idempotency_key_replays_the_first_reply_for_a_day() {
     assert_eq!(cluster.submit_ok(user("bob"), new("db")), Reply::Created(vm + 3));
     cluster.now_ms += 86_400_000;
     assert_eq!(cluster.submit_ok(user("root"), restart("once")), Reply::Done);
-    assert_eq!(cluster.expect_vm(vm).power.generation, 3);
+    assert_eq!(cluster.expect_vm(vm).power.generation(), 3);
     for invalid in ["", "a\nb", &"x".repeat(129)] {
         assert_eq!(cluster.submit_err(user("root"), restart(invalid)).0, Code::Invalid, "{invalid:?}");
     }

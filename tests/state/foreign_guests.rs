@@ -27,12 +27,12 @@ fn qemu_ga_makes_a_guest_ready_until_it_resets_or_our_agent_answers() {
         cluster.report(vm, VmReport::QemuGaReady).unwrap();
         cluster.report(vm, VmReport::GuestAddresses(addresses.clone())).unwrap();
         let ready = cluster.expect_vm(vm);
-        assert!(ready.is_ready() && !ready.power.run.guest_ready);
-        assert_eq!(*ready.power.run.guest_addresses, addresses[..16]);
+        assert!(ready.is_ready() && !ready.power.is_guest_ready());
+        assert_eq!(*ready.power.run().guest_addresses, addresses[..16]);
 
         cluster.report(vm, ending).unwrap();
         cluster.report(vm, VmReport::GuestAddresses(addresses.clone())).unwrap();
-        assert!(!cluster.expect_vm(vm).is_ready() && cluster.expect_vm(vm).power.run.guest_addresses.is_empty());
+        assert!(!cluster.expect_vm(vm).is_ready() && cluster.expect_vm(vm).power.run().guest_addresses.is_empty());
     }
     // Now only the result of cloud-init counts.
     cluster.report(vm, VmReport::QemuGaReady).unwrap();

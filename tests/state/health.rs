@@ -54,7 +54,7 @@ fn an_early_failure_has_no_event_and_replaces_no_result() {
     let early = || VmReport::EarlyCheckFailure { reason: "agent: not yet".to_owned() };
     let events = cluster.events.len();
     cluster.report(vm, early()).unwrap();
-    let health = cluster.expect_vm(vm).power.health.clone().unwrap();
+    let health = cluster.expect_vm(vm).power.last_health().unwrap();
     assert_eq!((health.state, &*health.reason, cluster.events.len()), (Unknown, "agent: not yet", events));
     report(&mut cluster, vm, Unhealthy);
     assert_eq!(cluster.report(vm, early()), Ok(Reply::Unchanged));

@@ -17,15 +17,15 @@ fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
         spec: (*vm.spec).clone(),
         owner: vm.owner.to_string(),
         row: row_of(vm),
-        generation: vm.power.generation,
+        generation: vm.power.generation(),
         version: vm.version,
         ip: vm.ip.unwrap(),
-        allocated_bytes: vm.power.run.allocated_bytes,
-        placed: vm.power.node.is_some(),
-        failures: vm.power.retries.failures,
-        ready: vm.power.run.guest_ready,
-        started_ms: vm.power.run.started.map(|at| at.millis()),
-        stop_grace_ms: vm.power.run.stop_grace_ms,
+        allocated_bytes: vm.power.run().allocated_bytes,
+        placed: vm.power.node().is_some(),
+        failures: vm.power.retries().failures,
+        ready: vm.power.is_guest_ready(),
+        started_ms: vm.power.run().started.map(|at| at.millis()),
+        stop_grace_ms: vm.power.run().stop_grace_ms,
     };
     cluster.state.vms.iter().map(|vm| (vm.id.0, model(vm))).collect()
 }

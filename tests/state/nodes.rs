@@ -209,7 +209,7 @@ fn lost_node_gets_no_vms() {
     cluster.submit_ok(Principal::Agent, expire(2, 1));
     for _ in 0..4 {
         let vm = cluster.running_vm(crate::cluster::spec());
-        assert_eq!(cluster.expect_vm(vm).power.node, Some(NODE));
+        assert_eq!(cluster.expect_vm(vm).power.node(), Some(NODE));
     }
     let busy = cluster.submit_err(user("root"), verb(1, NodeVerb::Remove));
     assert_eq!(busy.0, Code::Busy);

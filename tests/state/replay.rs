@@ -80,7 +80,7 @@ proptest! {
         let twice = replay(State::new(), &twice);
         // Duplicates shift the sequence numbers that objects record for their last change, but nothing else.
         let summary = |state: &State| {
-            state.vms.iter().map(|vm| (vm.id, vm.name.clone(), vm.power.actual, vm.power.generation, vm.version)).collect::<Vec<_>>()
+            state.vms.iter().map(|vm| (vm.id, vm.name.clone(), vm.power.actual(), vm.power.generation(), vm.version)).collect::<Vec<_>>()
         };
         prop_assert_eq!(summary(&twice), summary(state));
         prop_assert_eq!(twice.ipam.pools().map(|p| p.leases().len()).sum::<usize>(), state.vms.iter().len());

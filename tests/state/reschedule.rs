@@ -78,7 +78,7 @@ pub fn renew_first(cluster: &mut Cluster) {
 
 /// Submits a report about the VM's current generation from its node.
 pub fn node_report(cluster: &mut Cluster, vm: u64, report: VmReport) -> Outcome {
-    let (node, generation) = (cluster.expect_vm(vm).power.node.unwrap().0, cluster.expect_vm(vm).power.generation);
+    let (node, generation) = (cluster.expect_vm(vm).power.node().unwrap().0, cluster.expect_vm(vm).power.generation());
     let command = Command::VmReport { vm: VmId(vm), generation, report };
     if node == 1 { cluster.submit_all(Principal::Agent, vec![command]) } else { submit_from(cluster, node, command) }
 }
@@ -91,7 +91,7 @@ fn start_vm(cluster: &mut Cluster, spec: VmSpec) -> u64 {
 }
 
 pub fn node_of(cluster: &Cluster, vm: u64) -> Option<u64> {
-    cluster.expect_vm(vm).power.node.map(|node| node.0)
+    cluster.expect_vm(vm).power.node().map(|node| node.0)
 }
 
 pub fn placed_at(cluster: &mut Cluster, name: &str, spec: VmSpec) -> u64 {
@@ -125,10 +125,10 @@ fn affinity_after_a_reboot_only_counts_vms_that_stay() {
         leave(&mut cluster, vms[1]);
         submit_from(&mut cluster, beta, node_up("boot-2")).unwrap();
         assert!(
-            cluster.expect_vm(vms[1]).power.actual == ActualState::Stopped
-                || cluster.expect_vm(vms[1]).power.node == Some(NODE)
+            cluster.expect_vm(vms[1]).power.actual() == ActualState::Stopped
+                || cluster.expect_vm(vms[1]).power.is_on(NODE)
         );
-        assert_eq!(cluster.expect_vm(vms[0]).power.node, Some(NODE), "the rest of its affinity group is there");
+        assert_eq!(cluster.expect_vm(vms[0]).power.node(), Some(NODE), "the rest of its affinity group is there");
     }
 }
 
@@ -138,16 +138,16 @@ fn fenced_vms_of_a_lost_node_restart_elsewhere() {
     let (moves, stays) = (placed_at(&mut cluster, "beta", ha_spec()), placed_at(&mut cluster, "beta", quarter_spec()));
     expire_lease(&mut cluster, 2);
     assert_eq!(
-        (cluster.expect_vm(moves).power.actual, cluster.expect_vm(moves).power.generation),
+        (cluster.expect_vm(moves).power.actual(), cluster.expect_vm(moves).power.generation()),
         (ActualState::Starting, 2)
     );
     assert_ne!(node_of(&cluster, moves), Some(2));
-    assert_eq!((cluster.expect_vm(stays).power.actual, node_of(&cluster, stays)), (ActualState::Running, Some(2)));
+    assert_eq!((cluster.expect_vm(stays).power.actual(), node_of(&cluster, stays)), (ActualState::Running, Some(2)));
     // The lost node's report about the old generation comes too late.
     let late = Command::VmReport { vm: VmId(moves), generation: 1, report: VmReport::Ended };
     assert_eq!(submit_from(&mut cluster, 2, late).unwrap_err().code, Code::Denied);
     renew(&mut cluster, 2);
-    assert_eq!((cluster.expect_vm(moves).power.generation, cluster.expect_vm(stays).power.generation), (2, 1));
+    assert_eq!((cluster.expect_vm(moves).power.generation(), cluster.expect_vm(stays).power.generation()), (2, 1));
     node_report(&mut cluster, moves, VmReport::Started { pid: 3 }).unwrap();
     assert!(cluster.expect_vm(moves).is_settled());
 }
@@ -157,11 +157,11 @@ fn drain_does_not_wait_for_a_lost_target() {
     let mut cluster = three_nodes();
     let vms = [0, 1].map(|_| placed_at(&mut cluster, "beta", quarter_spec()));
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vms[0]).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vms[0]).power.actual(), ActualState::Stopping);
     node_report(&mut cluster, vms[0], VmReport::Ended).unwrap();
     let there = node_of(&cluster, vms[0]).unwrap();
     assert_eq!(
-        (cluster.expect_vm(vms[0]).power.actual, cluster.expect_vm(vms[1]).power.actual),
+        (cluster.expect_vm(vms[0]).power.actual(), cluster.expect_vm(vms[1]).power.actual()),
         (ActualState::Starting, ActualState::Running)
     );
     if there == 1 {
@@ -171,7 +171,7 @@ fn drain_does_not_wait_for_a_lost_target() {
     } else {
         expire_lease(&mut cluster, there);
     }
-    assert_eq!(cluster.expect_vm(vms[1]).power.actual, ActualState::Stopping, "the drain moves on to the next VM");
+    assert_eq!(cluster.expect_vm(vms[1]).power.actual(), ActualState::Stopping, "the drain moves on to the next VM");
 }
 
 #[test]
@@ -215,17 +215,17 @@ fn vm_on_a_lost_node_shows_an_error_until_it_returns() {
     cluster.verb(off, VmVerb::Kill).unwrap();
     node_report(&mut cluster, off, VmReport::Ended).unwrap();
     expire_lease(&mut cluster, 2);
-    let error = cluster.expect_vm(vm).power.error.as_deref().unwrap_or_default();
-    assert!(cluster.expect_vm(vm).power.actual == ActualState::Running && error.contains("'beta' is lost"), "{error}");
-    assert_eq!(cluster.expect_vm(off).power.error, None);
+    let error = cluster.expect_vm(vm).power.error().unwrap_or_default();
+    assert!(cluster.expect_vm(vm).power.is_running() && error.contains("'beta' is lost"), "{error}");
+    assert_eq!(cluster.expect_vm(off).power.error(), None);
     renew(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(vm).power.error, None);
+    assert_eq!(cluster.expect_vm(vm).power.error(), None);
     // An error that the node reported itself is kept.
     let slow = "the disk is slow".to_owned();
     expire_lease(&mut cluster, 2);
     node_report(&mut cluster, vm, VmReport::Trouble { message: slow.clone() }).unwrap();
     renew(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(vm).power.error.as_deref(), Some(&*slow));
+    assert_eq!(cluster.expect_vm(vm).power.error(), Some(&*slow));
 }
 
 #[test]
@@ -237,9 +237,9 @@ fn stopping_fenced_vm_stops_with_its_lost_node() {
     cluster.verb(again, VmVerb::Stop { grace_ms: None }).unwrap();
     cluster.verb(again, VmVerb::Start).unwrap();
     expire_lease(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopped);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Stopped);
     assert_eq!(
-        (cluster.expect_vm(again).power.actual, node_of(&cluster, again) == Some(2)),
+        (cluster.expect_vm(again).power.actual(), node_of(&cluster, again) == Some(2)),
         (ActualState::Starting, false)
     );
 }
@@ -254,13 +254,13 @@ fn vms_without_capacity_wait_by_priority_with_a_reason() {
     expire_lease(&mut cluster, 2);
     for vm in [low, high, huge] {
         assert_eq!(
-            (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).power.node),
+            (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).power.node()),
             (ActualState::Waiting, None)
         );
         assert!(
-            cluster.expect_vm(vm).power.placement_reason.as_ref().unwrap().contains("alpha has 0"),
+            cluster.expect_vm(vm).power.placement_reason().unwrap().contains("alpha has 0"),
             "{:?}",
-            cluster.expect_vm(vm).power.placement_reason
+            cluster.expect_vm(vm).power.placement_reason()
         );
         assert!(!cluster.expect_vm(vm).is_settled());
     }
@@ -269,13 +269,13 @@ fn vms_without_capacity_wait_by_priority_with_a_reason() {
     cluster.verb(others[0], VmVerb::Kill).unwrap();
     node_report(&mut cluster, others[0], VmReport::Ended).unwrap();
     assert_eq!(
-        (cluster.expect_vm(high).power.actual, cluster.expect_vm(low).power.actual),
+        (cluster.expect_vm(high).power.actual(), cluster.expect_vm(low).power.actual()),
         (ActualState::Starting, ActualState::Waiting)
     );
     cluster.verb(low, VmVerb::Stop { grace_ms: None }).unwrap();
-    assert_eq!(cluster.expect_vm(low).power.actual, ActualState::Stopped);
+    assert_eq!(cluster.expect_vm(low).power.actual(), ActualState::Stopped);
     renew(&mut cluster, 2);
-    assert_eq!((cluster.expect_vm(huge).power.actual, node_of(&cluster, huge)), (ActualState::Starting, Some(2)));
+    assert_eq!((cluster.expect_vm(huge).power.actual(), node_of(&cluster, huge)), (ActualState::Starting, Some(2)));
 }
 
 /// A VM that waits for something other than capacity does not block others.
@@ -294,12 +294,12 @@ fn vm_waiting_for_an_image_does_not_block_others() {
         cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
         cluster.verb(vm, VmVerb::Start).unwrap();
         node_report(&mut cluster, vm, VmReport::Ended).unwrap();
-        assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Waiting);
+        assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Waiting);
     }
     cluster.submit_ok(Principal::Agent, Command::ImageForget { name: "rare".to_owned() });
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     assert_eq!(
-        (cluster.expect_vm(rare).power.actual, cluster.expect_vm(tiny).power.actual),
+        (cluster.expect_vm(rare).power.actual(), cluster.expect_vm(tiny).power.actual()),
         (ActualState::Waiting, ActualState::Starting)
     );
     submit_from(&mut cluster, 2, image("rare")).unwrap();
@@ -356,7 +356,7 @@ fn start_without_capacity_is_rejected_immediately() {
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
     assert_eq!(refusal.code, Code::NoSpace);
     assert_eq!(refusal.message, "no capacity: alpha is cordoned; beta is cordoned; gamma is cordoned");
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Defined);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Defined);
 }
 
 #[test]
@@ -369,23 +369,23 @@ fn a_drain_moves_one_at_a_time_and_ends_with_the_node_empty() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     for (index, vm) in vms.iter().enumerate() {
         let moving: Vec<u64> =
-            vms.iter().copied().filter(|vm| cluster.expect_vm(*vm).power.actual == ActualState::Stopping).collect();
+            vms.iter().copied().filter(|vm| cluster.expect_vm(*vm).power.actual() == ActualState::Stopping).collect();
         assert_eq!(moving, [*vm], "{index}");
         assert_eq!(cluster.state.nodes.get(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
         let target = cluster.expect_vm(*vm).operations.reserved().unwrap();
         assert!(cluster.state.scheduler.allocated(target).memory_bytes >= QUARTER, "memory is reserved for it");
         node_report(&mut cluster, *vm, VmReport::Ended).unwrap();
         assert_eq!(
-            (cluster.expect_vm(*vm).power.actual, cluster.expect_vm(*vm).power.node),
+            (cluster.expect_vm(*vm).power.actual(), cluster.expect_vm(*vm).power.node()),
             (ActualState::Starting, Some(target))
         );
         // The next VM moves once this one is running.
-        assert_eq!(vms.iter().filter(|vm| cluster.expect_vm(**vm).power.actual == ActualState::Stopping).count(), 0);
+        assert_eq!(vms.iter().filter(|vm| cluster.expect_vm(**vm).power.actual() == ActualState::Stopping).count(), 0);
         node_report(&mut cluster, *vm, VmReport::Started { pid: 4 }).unwrap();
     }
     let node = cluster.state.nodes.get(NodeId(2)).unwrap();
     assert_eq!((node.schedule, node.moving), (NodeScheduleState::Drained, None));
-    assert_eq!((cluster.state.vms.on_node(NodeId(2)).count(), cluster.expect_vm(stopped).power.node), (0, None));
+    assert_eq!((cluster.state.vms.on_node(NodeId(2)).count(), cluster.expect_vm(stopped).power.node()), (0, None));
     cluster.verb(stopped, VmVerb::Start).unwrap();
     assert_ne!(node_of(&cluster, stopped), Some(2));
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
@@ -402,20 +402,20 @@ fn drain_waits_for_capacity_and_lists_remaining_vms() {
         (placed_at(&mut cluster, "beta", quarter_spec()), VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() });
     let disk = placed_at(&mut cluster, "beta", disk);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running, "a VM without a target is not stopped");
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Running, "a VM without a target is not stopped");
     let stays = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert_eq!(stays.iter().map(|(vm, _)| vm.0).collect::<Vec<_>>(), [vm, disk]);
     assert!(stays[0].1.contains("no capacity") && stays[1].1.contains("no capacity"), "{stays:?}");
     let delta = join(&mut cluster, "delta");
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).operations.reserved()),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).operations.reserved()),
         (ActualState::Stopping, Some(NodeId(delta)))
     );
     // After undrain, the move in progress completes and no other starts.
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(delta));
-    assert_eq!(cluster.expect_vm(disk).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(disk).power.actual(), ActualState::Running);
 }
 
 #[test]
@@ -444,17 +444,17 @@ fn forgetting_a_node_releases_its_vms() {
     let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!((code, message.contains("its lease has not expired")), (Code::Busy, true), "{message}");
     expire_lease(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(free).power.actual, ActualState::Running, "it may still be running");
+    assert_eq!(cluster.expect_vm(free).power.actual(), ActualState::Running, "it may still be running");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!(
-        (cluster.expect_vm(free).power.actual, cluster.expect_vm(free).power.generation),
+        (cluster.expect_vm(free).power.actual(), cluster.expect_vm(free).power.generation()),
         (ActualState::Starting, 2)
     );
     assert_eq!(
-        (cluster.expect_vm(disk).power.actual, cluster.expect_vm(disk).power.node),
+        (cluster.expect_vm(disk).power.actual(), cluster.expect_vm(disk).power.node()),
         (ActualState::Stopped, None)
     );
-    assert!(cluster.expect_vm(disk).power.error.as_ref().unwrap().contains("its disk was on node 'beta'"));
+    assert!(cluster.expect_vm(disk).power.error().unwrap().contains("its disk was on node 'beta'"));
     assert!(cluster.find_vm(deleted).is_none());
     cluster.verb(disk, VmVerb::Start).unwrap();
 }
@@ -469,7 +469,11 @@ fn permanently_failed_vm_is_not_restarted_by_node_loss() {
     expire_lease(&mut cluster, 2);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).power.generation, cluster.expect_vm(vm).power.node),
+        (
+            cluster.expect_vm(vm).power.actual(),
+            cluster.expect_vm(vm).power.generation(),
+            cluster.expect_vm(vm).power.node()
+        ),
         (ActualState::Failed, 1, None)
     );
 }
@@ -518,7 +522,7 @@ fn moving_vm_finds_a_new_target_if_its_target_is_forgotten() {
     expire_lease(&mut cluster, delta);
     cluster.submit_ok(user("root"), node_verb(delta, NodeVerb::Forget));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).operations.reserved()),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).operations.reserved()),
         (ActualState::Stopping, None)
     );
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
@@ -596,15 +600,16 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 /// Submits the next report that a working agent would send for this VM.
 fn agent_step(cluster: &mut Cluster, vm: u64) {
-    let Some(is) =
-        cluster.find_vm(vm).filter(|vm| vm.power.node.is_some_and(|id| cluster.state.nodes.get(id).unwrap().is_live()))
+    let Some(is) = cluster
+        .find_vm(vm)
+        .filter(|vm| vm.power.node().is_some_and(|id| cluster.state.nodes.get(id).unwrap().is_live()))
     else {
         return;
     };
     let is_live = |node| cluster.state.nodes.get(node).unwrap().is_live();
-    let report = match is.power.actual {
+    let report = match is.power.actual() {
         _ if is.operations.disk_move().is_some_and(|disk| !is_live(disk.from))
-            && is.power.actual != ActualState::Stopping =>
+            && is.power.actual() != ActualState::Stopping =>
         {
             return;
         }
@@ -625,20 +630,20 @@ fn agent_step(cluster: &mut Cluster, vm: u64) {
 
 /// Checks that no VM waits although it fits somewhere, and that no drain stalls although it could continue.
 fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
-    for vm in state.vms.iter().filter(|vm| vm.power.actual == ActualState::Waiting) {
+    for vm in state.vms.iter().filter(|vm| vm.power.actual() == ActualState::Waiting) {
         prop_assert!(!state.explain_vm(vm).contains("is eligible"), "{}\n{:?}", state.explain_vm(vm), vm);
     }
     for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none())
     {
         // A VM that is about to pause stays, like a paused one.
         let runs = |vm: &Vm| {
-            matches!(vm.power.actual, ActualState::Running | ActualState::Starting)
-                && vm.power.desired != DesiredState::Paused
+            matches!(vm.power.actual(), ActualState::Running | ActualState::Starting)
+                && vm.power.desired() != DesiredState::Paused
         };
         let has_disk = |vm: &Vm| !vm.spec.is_diskless() && node.is_live();
         let is_idle = |vm: &Vm| {
-            vm.power.actual == ActualState::Stopped
-                || vm.power.actual == ActualState::Failed && vm.power.retries.due_ms.is_none()
+            vm.power.actual() == ActualState::Stopped
+                || vm.power.actual() == ActualState::Failed && vm.power.retries().due_ms.is_none()
         };
         let movable = |vm: &&Arc<Vm>| vm.spec.is_diskless() && runs(vm) || has_disk(vm) && (runs(vm) || is_idle(vm));
         for vm in state.vms.on_node(node.id).filter(movable) {
@@ -703,14 +708,14 @@ proptest! {
         let last = cluster.state.vms.iter().last().map_or(0, |vm| vm.id.0);
         for _ in 0..40 {
             for vm in 1..=last {
-                if cluster.find_vm(vm).is_some_and(|vm| vm.power.actual != ActualState::Running) {
+                if cluster.find_vm(vm).is_some_and(|vm| !vm.power.is_running()) {
                     agent_step(&mut cluster, vm);
                 }
             }
         }
         check_no_stall(&cluster.state)?;
         for vm in cluster.state.vms.iter() {
-            let is_idle = vm.is_settled() || matches!(vm.power.actual, ActualState::Waiting | ActualState::Running);
+            let is_idle = vm.is_settled() || matches!(vm.power.actual(), ActualState::Waiting | ActualState::Running);
             prop_assert!(is_idle, "{vm:?}");
         }
     }

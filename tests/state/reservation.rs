@@ -236,9 +236,9 @@ fn finish_jobs_until(cluster: &mut Cluster, condition: impl Fn(&Cluster) -> bool
 fn failover_takes_precedence_over_jobs() {
     let (mut cluster, vm) = full_of_memory(ha_spec());
     expire_lease(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Waiting);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Waiting);
     let started_after =
-        finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).power.actual == ActualState::Starting);
+        finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).power.actual() == ActualState::Starting);
     assert_eq!(started_after, Some(1), "the second job to end frees enough memory");
     assert_eq!(cluster.state.jobs.on_node(NodeId(1)).count(), 2, "two jobs fit beside the VM");
     let first = cluster.state.jobs.on_node(NodeId(1)).map(|job| job.id.0).next().unwrap();
@@ -267,8 +267,9 @@ fn explain_names_the_holder_of_a_reservation() {
 fn drain_takes_precedence_over_jobs() {
     let (mut cluster, vm) = full_of_memory(ha_spec());
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running, "the VM does not fit yet");
-    let moves = finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).power.actual == ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Running, "the VM does not fit yet");
+    let moves =
+        finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).power.actual() == ActualState::Stopping);
     assert_eq!(moves, Some(1));
     assert_eq!(cluster.state.explain_vm(cluster.expect_vm(vm)).matches("reserves freed capacity").count(), 0);
 }
@@ -280,7 +281,7 @@ fn reservation_ends_if_the_vms_disk_cannot_move() {
     submit_from(&mut cluster, 2, node_up("boot-2")).unwrap();
     finish_jobs_until(&mut cluster, |_| true);
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.state.jobs.on_node(NodeId(1)).count()),
+        (cluster.expect_vm(vm).power.actual(), cluster.state.jobs.on_node(NodeId(1)).count()),
         (ActualState::Waiting, 3)
     );
     // The disk is no longer handed over, so capacity on alpha is of no use to the VM.
@@ -288,7 +289,7 @@ fn reservation_ends_if_the_vms_disk_cannot_move() {
     finish_jobs_until(&mut cluster, |_| true);
     advance_both(&mut cluster, 20_000);
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.state.jobs.on_node(NodeId(1)).count()),
+        (cluster.expect_vm(vm).power.actual(), cluster.state.jobs.on_node(NodeId(1)).count()),
         (ActualState::Waiting, 4)
     );
 }

@@ -18,20 +18,20 @@ const FIRST: FirstNode<'static> = FirstNode { name: "omega", address: "omega!564
 
 fn check_vm(old: &Vm, new: &Vm, seq: u64) {
     assert_eq!((&new.name, &new.spec, new.ip), (&old.name, &old.spec, old.ip));
-    assert_eq!((new.power.generation, new.power.desired), (old.power.generation, old.power.desired));
+    assert_eq!((new.power.generation(), new.power.desired()), (old.power.generation(), old.power.desired()));
     assert!(
-        !new.power.is_active() && new.power.actual != ActualState::Waiting && new.power.retries.due_ms.is_none(),
+        !new.power.is_active() && new.power.actual() != ActualState::Waiting && new.power.retries().due_ms.is_none(),
         "no VM starts on its own"
     );
-    let was_to_run = matches!(old.power.desired, DesiredState::Running | DesiredState::Paused);
-    assert_eq!(new.power.actual == ActualState::Failed, was_to_run, "{old:?}");
-    if old.power.node.is_none() && old.is_settled() {
+    let was_to_run = matches!(old.power.desired(), DesiredState::Running | DesiredState::Paused);
+    assert_eq!(new.power.actual() == ActualState::Failed, was_to_run, "{old:?}");
+    if old.power.node().is_none() && old.is_settled() {
         assert_eq!(new, old, "an unplaced VM is unchanged");
         return;
     }
-    assert_eq!((new.power.node, new.version, new.changed_seq), (None, old.version + 1, seq));
-    let error = new.power.error.as_ref().unwrap();
-    assert!(error.contains("it was on node 'alpha'") || old.power.actual == ActualState::Waiting, "{error}");
+    assert_eq!((new.power.node(), new.version, new.changed_seq), (None, old.version + 1, seq));
+    let error = new.power.error().unwrap();
+    assert!(error.contains("it was on node 'alpha'") || old.power.actual() == ActualState::Waiting, "{error}");
 }
 
 /// Checks the parts that a restore must keep and the parts that it must change.
@@ -49,7 +49,7 @@ fn check(before: &State) {
     for old in before.vms.iter() {
         match after.vms.get(old.id) {
             Some(new) => check_vm(old, new, after.seq()),
-            None => assert_eq!(old.power.actual, ActualState::Deleting, "{old:?}"),
+            None => assert_eq!(old.power.actual(), ActualState::Deleting, "{old:?}"),
         }
     }
     assert_eq!(after.scheduler.allocated(node.id), Default::default());

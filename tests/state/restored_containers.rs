@@ -192,7 +192,7 @@ fn a_backup_gives_no_access_to_the_file_of_a_private_image() {
     let vm = cluster.expect_vm(vm);
     let image = cluster.state.images.named(&vm.spec.image).unwrap();
     assert_eq!((image.state_name(), &image.disk, &image.replaced_by), ("absent", &None, &None));
-    assert_ne!(vm.boot.image.as_ref().unwrap().sha256, "a".repeat(64));
+    assert_ne!(vm.boot.image().unwrap().sha256, "a".repeat(64));
 
     let invalid = SavedContainer { sha256: "../blob".into(), ..version('a') };
     assert_refused(&mut cluster, as_new_vm(backup(invalid), "a"), "64 hexadecimal digits");

@@ -137,7 +137,7 @@ fn a_failed_service_is_restarting_until_it_is_steady() {
     ] {
         cluster.report(id, report).unwrap();
         let vm = cluster.expect_vm(id);
-        assert_eq!((service_state(vm), vm.power.error.as_deref(), vm.is_ready()), (Some(state), error, is_ready));
+        assert_eq!((service_state(vm), vm.power.error(), vm.is_ready()), (Some(state), error, is_ready));
     }
 }
 
@@ -303,7 +303,7 @@ fn rules_26_do_not_record_the_process_that_a_restart_replaces() {
     let mut cluster = Cluster::under_rules(26);
     let app = cluster.running_vm(with("after=db"));
     cluster.verb(app, VmVerb::Restart).unwrap();
-    assert!(!cluster.expect_vm(app).power.run.has_earlier_process);
+    assert!(!cluster.expect_vm(app).power.run().has_earlier_process);
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn a_failover_does_not_wait() {
     let app = placed_at(&mut cluster, "beta", with("after=db ha=restart"));
     expire_lease(&mut cluster, 2);
     let vm = cluster.expect_vm(app);
-    assert_eq!((vm.power.actual, vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
+    assert_eq!((vm.power.actual(), vm.awaited_vm(&cluster.state)), (ActualState::Starting, None));
     node_report(&mut cluster, app, VmReport::Started { pid: 7 }).unwrap();
     assert_eq!(cluster.expect_vm(app).awaited_vm(&cluster.state), Some("db"));
 }

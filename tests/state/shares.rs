@@ -20,6 +20,12 @@ fn shares(cluster: &Cluster) -> Shares {
     cluster.state.vms.get(VmId(1)).unwrap().shares.clone()
 }
 
+fn sorted(paths: &[String]) -> Vec<String> {
+    let mut paths = paths.to_vec();
+    paths.sort();
+    paths
+}
+
 fn awaits(path: &str) -> Command {
     verb(1, VmVerb::AwaitShare { path: path.into() })
 }
@@ -48,11 +54,9 @@ proptest! {
                 2 => awaited.remove(&path),
                 _ => ended.remove(&path),
             };
-            let mut found = shares(&cluster);
-            found.awaited.sort();
-            found.ended.sort();
-            prop_assert_eq!(found.awaited, Vec::from_iter(awaited.clone()));
-            prop_assert_eq!(found.ended, Vec::from_iter(ended.clone()));
+            let found = shares(&cluster);
+            prop_assert_eq!(sorted(found.awaited()), Vec::from_iter(awaited.clone()));
+            prop_assert_eq!(sorted(found.ended()), Vec::from_iter(ended.clone()));
         }
     }
 }
@@ -70,7 +74,7 @@ fn the_paths_and_their_number_are_limited() {
     for number in 0..2 * SHARES_MAX {
         cluster.submit_ok(user("root"), verb(1, VmVerb::ForgetShare { path: format!("/{number}") }));
     }
-    assert_eq!((shares(&cluster).awaited.len(), shares(&cluster).ended.len()), (0, SHARES_MAX));
+    assert_eq!((shares(&cluster).awaited().len(), shares(&cluster).ended().len()), (0, SHARES_MAX));
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn select_vm(cluster: &Cluster, pick: VmSelector) -> u64 {
 /// The report that the VM's state calls for.
 fn next_report(cluster: &Cluster, vm: u64) -> VmReport {
     let Some(vm) = cluster.find_vm(vm) else { return VmReport::Ended };
-    match (vm.power.actual, vm.power.desired) {
+    match (vm.power.actual(), vm.power.desired()) {
         (ActualState::Starting, _) => VmReport::Started { pid: 7 },
         (ActualState::Running, DesiredState::Paused) => VmReport::Paused,
         (ActualState::Paused, DesiredState::Running) => VmReport::Resumed,
@@ -68,7 +68,8 @@ impl Step {
     /// The step's commands, resolved against the current VMs.
     pub fn commands(&self, cluster: &Cluster) -> Vec<Command> {
         let report = |vm: u64, off: i8, report: VmReport| {
-            let generation = cluster.find_vm(vm).map_or(0, |vm| vm.power.generation).saturating_add_signed(off.into());
+            let generation =
+                cluster.find_vm(vm).map_or(0, |vm| vm.power.generation()).saturating_add_signed(off.into());
             Command::VmReport { vm: VmId(vm), generation, report }
         };
         let command = |action: &Action| match action {

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 
 /// The table's name for the VM's state.
 pub fn row_of(vm: &Vm) -> String {
-    let desired = match vm.power.desired {
+    let desired = match vm.power.desired() {
         DesiredState::Running => 'R',
         DesiredState::Paused => 'P',
         DesiredState::Stopped => 'S',
         DesiredState::Deleted => 'D',
     };
-    let due = if vm.power.retries.due_ms.is_some() { "*" } else { "" };
-    format!("{desired}/{}{due}", vm.power.actual)
+    let due = if vm.power.retries().due_ms.is_some() { "*" } else { "" };
+    format!("{desired}/{}{due}", vm.power.actual())
 }
 
 /// The table's name for an error code.
@@ -128,7 +128,7 @@ fn check_cells(cells: &Cells, restart: RestartPolicy) {
         let before = cluster.expect_vm(vm).clone();
         let outcome = apply_column(&mut cluster, vm, column);
         let after = cluster.find_vm(vm);
-        let generations = after.map_or(0, |after| after.power.generation - before.power.generation);
+        let generations = after.map_or(0, |after| after.power.generation() - before.power.generation());
         let observed = match (&outcome, after) {
             (Ok(Reply::Unchanged), Some(after)) => {
                 assert_eq!(*after, before, "{row} {column}: unchanged");
@@ -287,7 +287,7 @@ fn a_report_about_another_generation_is_refused_everywhere() {
     for row in rows(&sections["reports"]).iter().filter(|row| accepts_reports(&sections["reports"], row)) {
         let (mut cluster, vm) = vm_in_row(row, spec());
         let before = cluster.expect_vm(vm).clone();
-        for generation in [before.power.generation - 1, before.power.generation + 1] {
+        for generation in [before.power.generation() - 1, before.power.generation() + 1] {
             for report in [VmReport::Ended, VmReport::Removed, VmReport::Started { pid: 1 }, failed(true)] {
                 let (code, _) =
                     cluster.submit_err(Principal::Agent, Command::VmReport { vm: VmId(vm), generation, report });

@@ -109,7 +109,7 @@ fn vms_and_disks_count_from_creation_and_a_write_is_checked_as_a_whole() {
     // A deletion frees the quota before the node has confirmed it.
     cluster.submit_ok(user("ann"), verb(first, VmVerb::PlaceDisk));
     cluster.submit_all(user("ann"), vec![verb(first, VmVerb::Delete), with_disk(100)]).unwrap();
-    assert_eq!(cluster.expect_vm(first).power.actual, ActualState::Deleting);
+    assert_eq!(cluster.expect_vm(first).power.actual(), ActualState::Deleting);
 }
 
 #[test]
@@ -132,12 +132,12 @@ fn a_lowered_quota_stops_nothing_and_refuses_only_growth() {
     let mut cluster = cluster();
     let vm = cluster.running_vm(spec());
     QuotaResource::ALL.iter().for_each(|resource| set_limit(&mut cluster, "root", *resource, 0));
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Running);
     cluster.report(vm, failed(true)).unwrap();
     cluster.report(vm, VmReport::RetryDue).unwrap();
     cluster.submit_ok(Principal::Agent, node_up("boot-2"));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).power.generation),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).power.generation()),
         (ActualState::Starting, 3)
     );
     cluster.submit_ok(user("root"), set_memory(vm, 128));
@@ -157,7 +157,7 @@ fn the_vm_of_a_lost_node_moves_although_its_owner_is_over_quota() {
     expire_lease(&mut cluster, 2);
     assert_ne!(node_of(&cluster, vm), Some(2));
     node_report(&mut cluster, vm, VmReport::Started { pid: 9 }).unwrap();
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Running);
 }
 
 fn import(name: &str, size_bytes: Option<u64>, size_follows: bool) -> Command {

@@ -38,7 +38,7 @@ fn names_are_unique_legal_and_freed_by_delete() {
     cluster.verb(second, VmVerb::Kill).unwrap();
     cluster.report(second, VmReport::Ended).unwrap();
     cluster.verb(second, VmVerb::Delete).unwrap();
-    assert_eq!(cluster.expect_vm(second).power.actual, ActualState::Deleting);
+    assert_eq!(cluster.expect_vm(second).power.actual(), ActualState::Deleting);
     cluster.submit_ok(user("root"), named("db"));
     cluster.report(second, VmReport::Removed).unwrap();
     assert_eq!(cluster.state.vms.named("db").unwrap().id.0, second + 1);
@@ -105,11 +105,11 @@ fn memory_is_allocated_to_active_vms_up_to_capacity() {
         .unwrap();
     cluster.submit_ok(Principal::Agent, node_up("boot-2"));
     let vm = cluster.expect_vm(second);
-    assert_eq!((vm.power.actual, vm.power.generation, vm.power.node), (ActualState::Waiting, 1, None));
-    assert!(vm.power.placement_reason.as_ref().unwrap().contains("no capacity"));
+    assert_eq!((vm.power.actual(), vm.power.generation(), vm.power.node()), (ActualState::Waiting, 1, None));
+    assert!(vm.power.placement_reason().unwrap().contains("no capacity"));
     cluster.verb(second, set(None, SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES), ..Default::default() })).unwrap();
     assert_eq!(
-        (cluster.expect_vm(second).power.actual, cluster.expect_vm(second).power.generation),
+        (cluster.expect_vm(second).power.actual(), cluster.expect_vm(second).power.generation()),
         (ActualState::Starting, 2)
     );
 }
@@ -188,7 +188,7 @@ fn set_changes_only_given_attributes_and_used_image_stays() {
     cluster.verb(vm, set(None, changes.clone())).unwrap();
     assert_eq!(cluster.verb(vm, set(None, changes)), Ok(Reply::Unchanged));
     let expected = VmSpec { image: "other".into(), restart: RestartPolicy::Never, hardware: Some(3), ..spec() };
-    assert_eq!((&*cluster.expect_vm(vm).spec, cluster.expect_vm(vm).power.generation), (&expected, 1));
+    assert_eq!((&*cluster.expect_vm(vm).spec, cluster.expect_vm(vm).power.generation()), (&expected, 1));
     assert_eq!(cluster.submit_err(user("root"), Command::ImageForget { name: "other".into() }).0, Code::Busy);
     cluster.submit_ok(user("root"), Command::ImageForget { name: "tiny".into() });
     assert_eq!(cluster.submit_err(user("root"), Command::ImageForget { name: "tiny".into() }).0, Code::NotFound);
@@ -212,7 +212,7 @@ fn disk_grows_up_to_the_free_space_of_its_node() {
     cluster.verb(vm, VmVerb::Kill).unwrap();
     cluster.report(vm, VmReport::Ended).unwrap();
     cluster.verb(vm, disk(1 << 30)).unwrap();
-    assert_eq!(cluster.expect_vm(vm).power.node, None, "the VM is placed again, where the disk fits");
+    assert_eq!(cluster.expect_vm(vm).power.node(), None, "the VM is placed again, where the disk fits");
     cluster.verb(vm, VmVerb::Start).unwrap();
     cluster.report(vm, VmReport::Started { pid: 7 }).unwrap();
     cluster.verb(vm, disk(2 << 30)).unwrap();
@@ -252,7 +252,7 @@ fn stop_grace_can_shrink_but_not_grow() {
         (VmVerb::Kill, Reply::Unchanged, 0),
     ] {
         assert_eq!(cluster.verb(vm, verb), Ok(reply));
-        assert_eq!(cluster.expect_vm(vm).power.run.stop_grace_ms, grace_ms);
+        assert_eq!(cluster.expect_vm(vm).power.run().stop_grace_ms, grace_ms);
     }
 }
 
@@ -266,21 +266,21 @@ fn a_crash_loop_backs_off_and_ends() {
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
         // A guest that comes up before each crash is still in a crash loop.
         cluster.report(vm, VmReport::GuestReady).unwrap();
-        assert_eq!(cluster.expect_vm(vm).power.error, None);
+        assert_eq!(cluster.expect_vm(vm).power.error(), None);
         cluster.report(vm, failed(true)).unwrap();
-        let Some(at_ms) = cluster.expect_vm(vm).power.retries.due_ms else { break };
+        let Some(at_ms) = cluster.expect_vm(vm).power.retries().due_ms else { break };
         delays.push((at_ms - cluster.now_ms) / 1_000);
         cluster.now_ms = at_ms;
         cluster.report(vm, VmReport::RetryDue).unwrap();
     }
     assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
-    assert_eq!((cluster.expect_vm(vm).power.retries.failures, cluster.expect_vm(vm).power.generation), (10, 10));
+    assert_eq!((cluster.expect_vm(vm).power.retries().failures, cluster.expect_vm(vm).power.generation()), (10, 10));
     assert!(cluster.expect_vm(vm).is_settled());
-    let error = cluster.expect_vm(vm).power.error.clone().unwrap();
+    let error = cluster.expect_vm(vm).power.error().unwrap();
     assert!(error.starts_with("gave up after 10 failures in a row: "), "{error}");
     assert_eq!(cluster.state.scheduler.allocated(super::cluster::NODE).memory_bytes, 0);
     cluster.verb(vm, VmVerb::Start).unwrap();
-    assert_eq!((cluster.expect_vm(vm).power.retries.failures, cluster.expect_vm(vm).power.error.clone()), (0, None));
+    assert_eq!((cluster.expect_vm(vm).power.retries().failures, cluster.expect_vm(vm).power.error()), (0, None));
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn restart_always_never_gives_up() {
     let vm = cluster.running_vm(VmSpec { restart: RestartPolicy::Always, ..spec() });
     for _ in 0..20 {
         cluster.report(vm, failed(true)).unwrap();
-        cluster.now_ms = cluster.expect_vm(vm).power.retries.due_ms.unwrap();
+        cluster.now_ms = cluster.expect_vm(vm).power.retries().due_ms.unwrap();
         cluster.report(vm, VmReport::RetryDue).unwrap();
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
     }
@@ -302,7 +302,7 @@ fn long_run_resets_the_failure_count() {
     for (ran_ms, failures) in [(1_000, 1), (599_999, 2), (600_000, 1), (0, 2)] {
         cluster.now_ms += ran_ms;
         cluster.report(vm, failed(true)).unwrap();
-        assert_eq!(cluster.expect_vm(vm).power.retries.failures, failures);
+        assert_eq!(cluster.expect_vm(vm).power.retries().failures, failures);
         cluster.report(vm, VmReport::RetryDue).unwrap();
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
     }
@@ -316,7 +316,7 @@ fn setting_restart_never_cancels_the_pending_retry() {
     cluster.verb(vm, set(None, SpecChanges { restart: Some(RestartPolicy::Never), ..Default::default() })).unwrap();
     assert_eq!(cluster.report(vm, VmReport::RetryDue), Ok(Reply::Unchanged));
     assert_eq!(
-        (cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).power.desired),
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).power.desired()),
         (ActualState::Failed, DesiredState::Running)
     );
 }
@@ -336,7 +336,7 @@ fn history_keeps_the_newest_events_in_order() {
     assert_eq!((emitted.len(), kept.len()), (3 + 200 + 1, 64));
     assert_eq!(kept, emitted[emitted.len() - 64..]);
     assert!(kept[63].to_string().ends_with('ü') && kept[63].to_string().len() < 300, "{}", kept[63]);
-    assert_eq!(cluster.expect_vm(vm).power.error.as_ref().unwrap().len(), 1_024);
+    assert_eq!(cluster.expect_vm(vm).power.error().unwrap().len(), 1_024);
     assert_eq!(cluster.state.nodes.get(super::cluster::NODE).unwrap().events().count(), 1);
 }
 

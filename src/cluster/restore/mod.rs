@@ -259,7 +259,7 @@ fn missing_input_warning(state: &State, hashes: &BTreeSet<String>) -> String {
 
 /// A rehearsal with production's configuration reaches production's storage.
 fn shared_disks_warning(state: &State) -> Option<String> {
-    let disks = state.vms.iter().filter(|vm| !vm.spec.is_diskless() && vm.volume.shared_storage.is_some()).count();
+    let disks = state.vms.iter().filter(|vm| !vm.spec.is_diskless() && vm.volume.is_shared()).count();
     let volumes = state.volumes.iter().filter(|volume| volume.shared_storage.is_some()).count();
     if disks + volumes == 0 {
         return None;
@@ -348,7 +348,7 @@ fn describe_backup(head: &BackupHeader, state: &State) -> String {
 
 fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> String {
     let failed =
-        state.vms.iter().filter(|vm| vm.power.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
+        state.vms.iter().filter(|vm| vm.power.actual() == ActualState::Failed && vm.changed_seq == state.seq()).count();
     let admins: Vec<String> = state
         .users
         .iter()

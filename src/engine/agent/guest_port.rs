@@ -52,7 +52,7 @@ impl Agent {
     }
 
     async fn dial(&self, vm: &Vm, port: u16) -> io::Result<GuestConnection> {
-        if !vm.power.run.guest_ready {
+        if !vm.power.is_guest_ready() {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let guest = self.guest(vm.id).await.map_err(io::Error::other)?;

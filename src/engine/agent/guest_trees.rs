@@ -33,8 +33,10 @@ impl Agent {
             let ready = state
                 .vms
                 .attended_on(shared.options.node)
-                .filter(|vm| vm.spec.tree.is_some() && vm.power.run.guest_ready);
-            ready.map(|vm| VmRun { id: vm.id, generation: vm.power.generation, has_tree: vm.spec.has_tree() }).collect()
+                .filter(|vm| vm.spec.tree.is_some() && vm.power.is_guest_ready());
+            ready
+                .map(|vm| VmRun { id: vm.id, generation: vm.power.generation(), has_tree: vm.spec.has_tree() })
+                .collect()
         };
         let jobs = |state: &State| {
             let with_tree = state.jobs.on_node(shared.options.node).filter(|job| job.spec.has_tree());
@@ -49,7 +51,7 @@ impl Agent {
 
 async fn serve_vm(shared: &AgentShared, run: VmRun, serve: Serve<'_>) {
     let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-    let is_paused = || shared.engine.state().vms.get(run.id).is_some_and(|vm| vm.power.actual == ActualState::Paused);
+    let is_paused = || shared.engine.state().vms.get(run.id).is_some_and(|vm| vm.power.actual() == ActualState::Paused);
     loop {
         until(&shared.engine, || !is_paused()).await;
         let instance = shared.instances.wait_for(run.id).await;

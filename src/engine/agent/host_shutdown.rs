@@ -62,7 +62,7 @@ impl Agent {
     pub(super) async fn power_off_in_order(&self, after_fenced: impl FnOnce()) {
         let state = self.0.engine.state();
         let grace = |vm: VmId| Duration::from_millis(state.vms.get(vm).map_or(0, |vm| vm.spec.grace_ms));
-        let is_fenced = |vm: &VmId| state.vms.get(*vm).is_some_and(|vm| vm.power.run.fenced);
+        let is_fenced = |vm: &VmId| state.vms.get(*vm).is_some_and(|vm| vm.power.run().fenced);
         let guests = self.0.instances.all();
         blixard_util::info!(guests = guests.len(), "the host is shutting down: asking its guests to power off");
         let turns = Turns::new(StopOrder::of(&state, self.0.options.node), guests.iter().map(|(vm, _)| *vm));

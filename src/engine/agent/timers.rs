@@ -42,7 +42,7 @@ async fn time_snapshots(engine: &Engine, node: NodeId) -> Result<(), String> {
             deadlines.clear();
             known = Arc::new(State::new());
         }
-        let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms(wall).filter(|_| vm.power.node == Some(node))?, vm.id));
+        let deadline_of = |vm: &Vm| Some((vm.next_snapshot_ms(wall).filter(|_| vm.power.is_on(node))?, vm.id));
         for (old, new) in state.vms.changed_since(&known.vms) {
             if let Some(deadline) = old.and_then(|vm| deadline_of(vm)) {
                 deadlines.remove(&deadline);
@@ -70,7 +70,7 @@ async fn report_due(engine: &Engine, vm: VmId, due_ms: u64) {
             .vms
             .get(vm)
             .filter(|vm| vm.next_snapshot_ms(state.clocks.wall()) == Some(due_ms))
-            .map(|vm| vm.power.generation)
+            .map(|vm| vm.power.generation())
     };
     let Some(generation) = generation_if_due() else { return };
     let due = Command::VmReport { vm, generation, report: VmReport::SnapshotDue { due_ms } };

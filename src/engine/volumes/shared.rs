@@ -44,7 +44,7 @@ impl SharedStorage {
         let of_node = state.nodes.get(node).and_then(|node| node.platform.shared_storage.clone());
         let known = of_node
             .or_else(|| state.nodes.iter().find_map(|node| node.platform.shared_storage.clone()))
-            .or_else(|| state.vms.iter().find_map(|vm| vm.volume.shared_storage.clone()))
+            .or_else(|| state.vms.iter().find_map(|vm| vm.volume.shared_storage().cloned()))
             .or_else(|| state.volumes.iter().find_map(|volume| volume.shared_storage.clone()));
         SharedStorage::open_with(dir, known, node).await
     }

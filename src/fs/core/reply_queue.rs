@@ -215,7 +215,7 @@ fn answer(state: &State, id: CallId) -> Option<Result<(), Refusal>> {
     }
     // The user may have to free space first.
     let vm = state.vms.get(state.calls.get(id)?.vm_to_run()?).filter(|vm| is_write_blocked(vm))?;
-    Some(Err(Refusal::timed_out(message!("vm ", vm.id, format!(" is paused: {}", vm.power.error.as_deref()?)))))
+    Some(Err(Refusal::timed_out(message!("vm ", vm.id, format!(" is paused: {}", vm.power.error()?)))))
 }
 
 fn note_line(note: &Note) -> Line {

@@ -81,7 +81,7 @@ pub(super) fn sizing(server: &Server, caller: &Caller, qid_path: QidPath) -> Opt
 fn is_available(state: &State, file: &FileDef, parts: QidParts) -> bool {
     let node = match (parts.kind, state.vms.get(VmId(parts.object))) {
         (kind::VMS, Some(vm)) if file.behaviour == Behaviour::SCREEN && !vm.power.is_active() => return false,
-        (kind::VMS, Some(vm)) => vm.power.node,
+        (kind::VMS, Some(vm)) => vm.power.node(),
         (kind::NODES, _) => Some(NodeId(parts.object)),
         _ => None,
     };

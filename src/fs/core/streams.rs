@@ -263,7 +263,7 @@ pub(crate) fn one_line(
 
 /// Whether an uncommitted exit ends a wait. A stop does not if its commit will start the VM again.
 fn has_exited(vm: &Vm) -> bool {
-    vm.is_uncommitted() && (vm.power.actual != ActualState::Stopped || vm.power.desired == DesiredState::Stopped)
+    vm.is_uncommitted() && (vm.power.actual() != ActualState::Stopped || vm.power.desired() == DesiredState::Stopped)
 }
 
 /// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
@@ -274,7 +274,7 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
         Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.power.state_name()),
         Some(vm) if is_finishing_resume(vm) => None,
         // A resize that fails is retried, and shows as the VM's error meanwhile.
-        Some(vm) if vm.disk_to_grow().is_some() && vm.power.error.is_none() && !has_exited(vm) => None,
+        Some(vm) if vm.disk_to_grow().is_some() && vm.power.error().is_none() && !has_exited(vm) => None,
         Some(vm) => (vm.is_settled() || has_exited(vm)).then(|| vm.power.state_name()),
     })
 }
@@ -285,8 +285,8 @@ pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<
         None => Some(DELETED.to_owned()),
         Some(vm) if has_exited(vm) => Some(vm.power.state_name()),
         Some(vm) if is_finishing_resume(vm) => None,
-        Some(vm) if vm.is_ready() && vm.power.actual != ActualState::Stopping => Some("ready".to_owned()),
-        Some(vm) => (vm.is_settled() && vm.power.actual != ActualState::Running).then(|| vm.power.state_name()),
+        Some(vm) if vm.is_ready() && vm.power.actual() != ActualState::Stopping => Some("ready".to_owned()),
+        Some(vm) => (vm.is_settled() && !vm.power.is_running()).then(|| vm.power.state_name()),
     })
 }
 
@@ -298,7 +298,7 @@ pub(crate) fn healthy(request: &RequestContext<'_>, mode: OpenMode) -> Result<Ar
             None => Some("unchecked".to_owned()),
             Some(health @ (HealthState::Healthy | HealthState::Unhealthy)) => Some(health.to_string()),
             Some(HealthState::Unknown | HealthState::Degraded) => {
-                let is_off = has_exited(vm) || (vm.is_settled() && vm.power.actual != ActualState::Running);
+                let is_off = has_exited(vm) || (vm.is_settled() && !vm.power.is_running());
                 is_off.then(|| vm.power.state_name())
             }
         }

@@ -99,7 +99,7 @@ async fn ask_plans<T: serde::de::DeserializeOwned>(
 /// In doubt it is true, as for a VM that has been deleted.
 fn may_have(state: &State, plan: &Plan, subject: &str) -> bool {
     let may_have_vm = |vm: &Vm| {
-        let has_other_past = vm.recovery.has_left_plan || vm.recovery.predecessor.is_some();
+        let has_other_past = vm.recovery.has_left_plan() || vm.recovery.has_predecessor();
         has_other_past || plan.selects(state, vm) || record_of(vm, plan.id).is_some()
     };
     match subject.strip_prefix(VOLUME_PREFIX) {

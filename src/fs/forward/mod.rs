@@ -48,7 +48,7 @@ struct ForwardedFile {
 /// Whether the VM is on another node.
 pub(super) fn vm_is_remote(request: &RequestContext<'_>) -> bool {
     let vm = request.state.vms.get(VmId(request.object));
-    vm.and_then(|vm| vm.power.node).is_some_and(|node| node != request.server.node())
+    vm.and_then(|vm| vm.power.node()).is_some_and(|node| node != request.server.node())
 }
 
 /// Opens a VM's file on the VM's node. Returns `None` if it needs no forwarding.
@@ -59,7 +59,7 @@ pub(super) fn open_vm_file(
     read_timeout: ReadTimeout,
 ) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let vm = request.state.vms.get(VmId(request.object)).ok_or_else(blixard_fs_tree::gone)?;
-    let Some(node) = vm.power.node.filter(|node| *node != request.server.node()) else { return Ok(None) };
+    let Some(node) = vm.power.node().filter(|node| *node != request.server.node()) else { return Ok(None) };
     let Some(node) = request.state.nodes.get(node) else { return Ok(None) };
     let moved = || format!("vm {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, format!("vms/{}/{file}", request.object), mode, read_timeout, moved).map(Some)

@@ -142,7 +142,7 @@ fn exposure(state: &State, now_ms: u64, out: &mut Families<'_>) -> fmt::Result {
         let Some(exposure) = state.exposure(vm, now_ms) else { continue };
         unprotected += u64::from(exposure.loss_ms.is_none());
         // Every node reports these series, so the VMs that nobody means to protect are only counted.
-        if !vm.recovery.backups.is_empty() || vm.spec.max_loss_ms.is_some() {
+        if vm.recovery.is_in_plan() || vm.spec.max_loss_ms.is_some() {
             let labels = [("vm", vm.id.to_string()), ("name", vm.name.as_deref().unwrap_or_default().to_owned())];
             rows.push((labels, exposure, vm.spec.max_loss_ms));
         }

@@ -73,7 +73,7 @@ async fn render(open: &OpenContext) -> Result<String, Refusal> {
     for vm in state.vms.iter() {
         if stranded.contains(&vm.id) {
             records.push(survey.of_stranded(vm));
-        } else if vm.recovery.record.as_ref().is_some_and(|record| record.node == node.id) {
+        } else if vm.recovery.record().is_some_and(|record| record.node == node.id) {
             records.push(survey.progress(vm));
         }
     }
@@ -134,9 +134,9 @@ impl Survey<'_> {
         add_to_view(&mut shown, self.state, vm);
         let is_done = shown.recovery == Some(RecoveryState::Done);
         let running = vm.operations.recovery();
-        let target = if is_done { vm.power.node } else { running.map(|recovery| recovery.target) };
+        let target = if is_done { vm.power.node() } else { running.map(|recovery| recovery.target) };
         let chosen = running.and_then(|recovery| recovery.backup.as_ref());
-        let reason_to_wait = vm.power.error.as_deref().filter(|_| shown.recovery == Some(RecoveryState::Waiting));
+        let reason_to_wait = vm.power.error().filter(|_| shown.recovery == Some(RecoveryState::Waiting));
         build!(view::Recovery {
             vm: Some(vm.id.0),
             name: owned(vm.name.as_deref()),

@@ -102,7 +102,7 @@ fn describe(state: &State, id: OperationId) -> Option<Value> {
             size: settings.bytes,
             iops: settings.iops,
             bandwidth: settings.bandwidth,
-            storage: (*shared_storage != vm.volume.shared_storage)
+            storage: (shared_storage.as_ref() != vm.volume.shared_storage())
                 .then(|| name_of(shared_storage.as_deref()).to_owned()),
         })
     };

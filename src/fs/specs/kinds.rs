@@ -139,7 +139,7 @@ fn print_user(state: &State, id: u64) -> Option<String> {
     let uid = user.uid.map(|uid| format!(" uid={uid}")).unwrap_or_default();
     let within = state.users.confined_vms(&user.name).map(|within| {
         let vms =
-            within.iter().filter_map(|id| state.vms.get(*id)).filter(|vm| vm.power.actual != ActualState::Deleting);
+            within.iter().filter_map(|id| state.vms.get(*id)).filter(|vm| vm.power.actual() != ActualState::Deleting);
         let mut paths =
             Vec::from_iter(vms.map(|vm| format!("vms/{}", vm.name.as_deref().unwrap_or(&vm.id.to_string()))));
         // An empty list would lift the confinement.

@@ -345,13 +345,13 @@ fn reason_to_keep(state: &State, kind: &Kind, name: &str) -> Option<&'static str
         ObjectKind::Volume => Some("only 'blixard volume delete' deletes a volume"),
         ObjectKind::Hostdev => state.is_hostdev_wanted(name).then_some("a VM has it"),
         ObjectKind::Storage => {
-            let disks = state.vms.iter().map(|vm| &vm.volume.shared_storage);
-            let mut disks = disks.chain(state.volumes.iter().map(|volume| &volume.shared_storage));
-            disks.any(|id| storage::name_of(id.as_deref()) == name).then_some("it has disks")
+            let disks = state.vms.iter().map(|vm| vm.volume.shared_storage());
+            let mut disks = disks.chain(state.volumes.iter().map(|volume| volume.shared_storage.as_ref()));
+            disks.any(|id| storage::name_of(id.map(AsRef::as_ref)) == name).then_some("it has disks")
         }
         ObjectKind::User => {
             let is_among = |users: &[String]| users.iter().any(|user| user == name);
-            let mut vms = state.vms.iter().filter(|vm| vm.power.actual != ActualState::Deleting);
+            let mut vms = state.vms.iter().filter(|vm| vm.power.actual() != ActualState::Deleting);
             let is_named = vms.any(|vm| *vm.owner == *name || is_among(&vm.spec.users))
                 || state.ipam.pools().any(|pool| is_among(pool.settings().users()))
                 || state.hostdevs.iter().any(|hostdev| is_among(&hostdev.users))

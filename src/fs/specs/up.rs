@@ -19,8 +19,7 @@ use blixard_api::report::{Action, PULL_PREFIX, Turn};
 use blixard_engine_state::image::ImageSource;
 use blixard_engine_state::vm::version;
 use blixard_engine_state::{
-    ActualState, Command, Conditions, DesiredState, HealthState, ObjectKind, SpecChanges, State, UpdateOptions, Vm,
-    VmVerb,
+    Command, Conditions, DesiredState, HealthState, ObjectKind, SpecChanges, State, UpdateOptions, Vm, VmVerb,
 };
 use blixard_risks::{Write, losses_of};
 use blixard_text::attrs::shown;
@@ -141,7 +140,7 @@ impl Deployment<'_> {
             return Ok((if has_new_version { Action::Wake } else { Action::Keep }, None));
         }
         // It has no disk yet, and so no version to go back to.
-        if vm.power.node.is_none() {
+        if vm.power.node().is_none() {
             let changes = SpecChanges { image, ..SpecChanges::default() };
             return Ok((Action::Start, has_new_image.then_some(VmVerb::Set { name: None, changes })));
         }
@@ -175,7 +174,7 @@ impl Deployment<'_> {
             let Some(other) = self.planner.after.predecessor(&vm.owner, name) else { continue };
             let is_in_file = self.document.declared.contains_key(&(ObjectKind::Vm, name.clone()));
             // In a rehearsal, the work of earlier turns has only begun, and would stand in the way of a snapshot.
-            let is_settled = other.power.actual == ActualState::Running && other.operations.is_empty();
+            let is_settled = other.power.is_running() && other.operations.is_empty();
             if is_in_file && (self.options.turn.is_some() || is_settled) {
                 names.push(name.clone());
             }
@@ -264,7 +263,7 @@ fn is_from_registry(state: &State, name: &str) -> bool {
 
 /// True if it runs, and no result of its start is still to come.
 fn is_up(vm: &Vm) -> bool {
-    let is_running = vm.power.actual == ActualState::Running && vm.power.desired == DesiredState::Running;
+    let is_running = vm.power.is_running() && vm.power.desired() == DesiredState::Running;
     // Another guest may lack an agent, and then never counts as ready.
     let is_booting = vm.boot.is_container() && !vm.is_ready();
     is_running && !is_booting && vm.health() != Some(HealthState::Unknown)

@@ -29,7 +29,7 @@ pub(super) fn print(state: &State, id: u64) -> Option<String> {
         *file = state.uploads.inlined(file);
     }
     let mut line = format!("{spec} owner={}", quote(&vm.owner));
-    for plug in &vm.devices.plugs {
+    for plug in vm.devices.plugs() {
         let volume = plug.volume().and_then(|id| state.volumes.get(id));
         if let Some(volume) = volume.filter(|volume| *volume.name != *plug.name()) {
             line +=
@@ -144,8 +144,9 @@ fn keep_equivalents(state: &State, old: &Vm, new: &mut VmSpec) {
     keep_order(&old.spec.checks, &mut new.checks);
     keep_order(&old.spec.hostdevs, &mut new.hostdevs);
     new.mac.take_if(|mac| *mac == old.mac());
-    new.storage
-        .take_if(|name| !old.spec.is_diskless() && name == storage::name_of(old.volume.shared_storage.as_deref()));
+    new.storage.take_if(|name| {
+        !old.spec.is_diskless() && name == storage::name_of(old.volume.shared_storage().map(AsRef::as_ref))
+    });
     new.volumes.retain(|name| !state.volumes.attached_to(old).any(|volume| *volume.name == **name));
 }
 

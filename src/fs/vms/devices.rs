@@ -56,7 +56,12 @@ fn missing(key: &str) -> Refusal {
 pub(super) fn list(state: &State, vm: &Vm) -> String {
     let mut table = Table::new(&["name", "kind", "state", "source", "ip", "mac"]);
     let phase = |slot| {
-        vm.devices.plugs.iter().find(|plug| plug.slot == slot).map_or(PlugPhase::Present, |plug| plug.phase).to_string()
+        vm.devices
+            .plugs()
+            .iter()
+            .find(|plug| plug.slot == slot)
+            .map_or(PlugPhase::Present, |plug| plug.phase)
+            .to_string()
     };
     let mut row = |cells: [&str; 6]| {
         table.row(cells.map(str::to_owned));
@@ -77,7 +82,7 @@ pub(super) fn list(state: &State, vm: &Vm) -> String {
     for (slot, nic) in vm.nics() {
         row([&nic.spec.name, "nic", &phase(slot), &nic.spec.pool, &nic.ip.to_string(), &nic.mac.to_string()]);
     }
-    for plug in vm.devices.plugs.iter().filter(|plug| plug.hostdev().is_some()) {
+    for plug in vm.devices.plugs().iter().filter(|plug| plug.hostdev().is_some()) {
         row([plug.name(), "hostdev", &phase(plug.slot), plug.name(), "", ""]);
     }
     table.print()
@@ -85,7 +90,7 @@ pub(super) fn list(state: &State, vm: &Vm) -> String {
 
 /// Each with its name.
 fn volumes<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = (&'a Plug, &'a str)> {
-    vm.devices.plugs.iter().filter_map(|plug| Some((plug, &*state.volumes.get(plug.volume()?)?.name)))
+    vm.devices.plugs().iter().filter_map(|plug| Some((plug, &*state.volumes.get(plug.volume()?)?.name)))
 }
 
 /// What the VM's devices are waiting for.
@@ -118,7 +123,7 @@ pub(super) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
             state: keyword(plug.phase),
         }));
     }
-    for plug in &vm.devices.plugs {
+    for plug in vm.devices.plugs() {
         let Some(nic) = plug.nic() else { continue };
         view.nics.push(build!(view::Nic {
             name: plug.name().to_owned(),
@@ -128,7 +133,7 @@ pub(super) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
             state: keyword(plug.phase),
         }));
     }
-    for plug in vm.devices.plugs.iter().filter(|plug| plug.hostdev().is_some()) {
+    for plug in vm.devices.plugs().iter().filter(|plug| plug.hostdev().is_some()) {
         let problem = vm.power.hostdev_problems().iter().find(|problem| problem.name == plug.name());
         view.hostdevs.push(build!(view::VmHostdev {
             name: plug.name().to_owned(),
@@ -139,5 +144,5 @@ pub(super) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
     let current = vm.effective_spec();
     view.display = owned(current.has_display().then(|| current.display()));
     view.devices = owned(progress(vm));
-    view.device_error = owned(vm.operations.last.device_error.as_deref());
+    view.device_error = owned(vm.operations.last_outcomes().device_error.as_deref());
 }

@@ -50,7 +50,7 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode, opener: Opener)
 }
 
 fn migration_epoch(state: &State, vm: u64) -> u64 {
-    state.vms.get(VmId(vm)).map_or(0, |vm| vm.power.run.migration_epoch)
+    state.vms.get(VmId(vm)).map_or(0, |vm| vm.power.run().migration_epoch)
 }
 
 impl FollowingStream {

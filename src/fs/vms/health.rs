@@ -15,7 +15,7 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let spec = views::visible_spec(vm, request.reader().sees_data_in(vm));
     let policy = spec.health_policy();
     let text = text
-        .optional_line("since", vm.power.health.as_ref().map(|health| rfc3339(health.since.millis())))
+        .optional_line("since", vm.power.last_health().map(|health| rfc3339(health.since.millis())))
         .line("restarts", vm.power.health_restarts())
         .optional_line("action", render::health_action(vm));
     let text = policy.checks.iter().fold(text, |text, check| text.line("check", check));
@@ -32,10 +32,10 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 /// Why the VM is not healthy.
 fn reason(vm: &Vm) -> Option<String> {
-    let reported = vm.power.health.as_ref().map(|health| health.reason.to_string()).filter(|reason| !reason.is_empty());
+    let reported = vm.power.last_health().map(|health| health.reason.to_string()).filter(|reason| !reason.is_empty());
     match vm.health() {
         None => Some("it has no checks; write 'set check=tcp:PORT' to ctl".to_owned()),
-        Some(HealthState::Unknown) if !is_checked(vm) => Some(format!("it is {}", vm.power.actual)),
+        Some(HealthState::Unknown) if !is_checked(vm) => Some(format!("it is {}", vm.power.actual())),
         Some(HealthState::Unknown) => reported.or(Some("there is no result yet, or its node is down".to_owned())),
         Some(_) => reported,
     }

@@ -38,7 +38,7 @@ pub(super) fn last_output(request: &RequestContext<'_>) -> Result<String, Refusa
 
 pub(super) fn update_output(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let vm = render::vm(request)?;
-    let failure = vm.operations.last.update_failure.as_ref();
+    let failure = vm.operations.last_outcomes().update_failure.as_ref();
     let Some(generation) = failure.and_then(|failure| failure.generation) else { return Ok(String::new()) };
     Ok(lines_of_last_boot(&without_escapes(&request.server.host().console_log_until(vm.id, generation)?)))
 }

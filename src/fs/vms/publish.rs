@@ -13,11 +13,11 @@ pub(crate) fn checked(request: &RequestContext<'_>, mut command: Command) -> Res
         Command::VmNew { spec, .. } => (state.ipam.pool(spec.pool()), &mut spec.publish, None),
         Command::Vm { vm, verb: VmVerb::Set { changes, .. }, .. } => {
             let Some((vm, forwards)) = state.vms.get(*vm).zip(changes.publish.as_mut()) else { return Ok(command) };
-            (state.ipam.pool(vm.spec.pool()), forwards, vm.power.node.filter(|_| vm.power.is_active()))
+            (state.ipam.pool(vm.spec.pool()), forwards, vm.power.active_node())
         }
         Command::Vm { vm, verb: VmVerb::Fork { changes, .. }, .. } => {
             let Some((source, forwards)) = state.vms.get(*vm).zip(changes.publish.as_mut()) else { return Ok(command) };
-            (state.ipam.pool(source.spec.pool()), forwards, source.power.node)
+            (state.ipam.pool(source.spec.pool()), forwards, source.power.node())
         }
         _ => return Ok(command),
     };

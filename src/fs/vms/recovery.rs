@@ -9,7 +9,7 @@ use blixard_text::{duration, kv::KeyValues, time::rfc3339};
 /// Leaves out the kept volumes, which change without the VM.
 pub(crate) fn add_to_view(view: &mut view::Vm, state: &State, vm: &Vm) {
     view.lineage = vm.recovery.lineage();
-    let Some(record) = &vm.recovery.record else { return };
+    let Some(record) = vm.recovery.record() else { return };
     let wall = state.clocks.wall();
     view.recovery_from = Some(record.node_name.to_string());
     if let Some(recovery) = vm.operations.recovery() {
@@ -55,7 +55,7 @@ pub(super) fn kept_volumes(state: &State, vm: &Vm) -> Vec<String> {
 
 /// Those of its last recovery.
 pub(crate) fn last_kept_volumes(state: &State, vm: &Vm) -> Vec<String> {
-    let Some(Outcome::Done { at_ms, .. }) = vm.recovery.record.as_ref().map(|record| &record.outcome) else {
+    let Some(Outcome::Done { at_ms, .. }) = vm.recovery.record().map(|record| &record.outcome) else {
         return Vec::new();
     };
     let is_last = |volume: &&NamedVolume| volume.kept.as_ref().is_some_and(|kept| kept.at_ms == *at_ms);

@@ -32,7 +32,7 @@ pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&
 fn mounts_by_volume_name(state: &State, vm: &Vm) -> Vec<Mount> {
     let mut mounts = vm.effective_spec().service.mounts.clone();
     for mount in &mut mounts {
-        let mut plugs = vm.devices.plugs.iter().filter(|plug| plug.name() == mount.volume);
+        let mut plugs = vm.devices.plugs().iter().filter(|plug| plug.name() == mount.volume);
         if let Some(volume) = plugs.find_map(|plug| state.volumes.get(plug.volume()?)) {
             mount.volume = volume.name.to_string();
         }

@@ -132,7 +132,7 @@ fn still_open(vm: VmId) -> Refusal {
 }
 
 fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
-    Ok(state.vms.get(vm).ok_or_else(gone)?.boot.userdata.clone().unwrap_or_default())
+    Ok(state.vms.get(vm).ok_or_else(gone)?.boot.userdata().cloned().unwrap_or_default())
 }
 
 /// Counts a draft that is not committed yet, because a `>>` that follows it takes its offset from the size.

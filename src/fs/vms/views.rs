@@ -19,7 +19,7 @@ pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
     view.spec = visible_spec(vm, sees_commands).to_json().into();
     view.machine = vm.power.is_active().then(|| machine(vm.effective_spec()));
     view.identity = Some(vm.identity().to_string());
-    view.instance_id = vm.boot.image.is_some().then(|| vm.instance_id(state));
+    view.instance_id = vm.boot.image().is_some().then(|| vm.instance_id(state));
     view.generation_id = generation_id(vm, state);
     if vm.spec.is_windows() && vm.spec.uuid.is_none() {
         view.uuid = Some(vm.uuid(state));
@@ -49,58 +49,57 @@ pub(super) fn without_details(state: &State, vm: &Vm) -> view::Vm {
         id: vm.id.0,
         name: owned(vm.name.as_deref()),
         state: vm.power.state_name().as_str().into(),
-        desired: keyword(vm.power.desired),
+        desired: keyword(vm.power.desired()),
         uncommitted: vm.is_uncommitted(),
-        node: node_name(state, vm.power.node),
+        node: node_name(state, vm.power.node()),
         node_lost: state.is_on_lost_node(vm),
-        why: owned(vm.power.placement_reason.as_deref()),
-        pid: vm.power.run.pid,
+        why: owned(vm.power.placement_reason()),
+        pid: vm.power.run().pid,
         ip: vm.ip,
         mac: vm.mac().to_string(),
         url: state.url(vm),
         falling_asleep: vm.is_falling_asleep(),
         waking: vm.power.is_waking(),
-        started: vm.power.run.started.map(|at| rfc3339(at.millis())),
-        guest_ready: vm.power.run.has_any_agent(),
-        guest_agent: vm.power.run.has_qemu_ga.then(|| "qemu-ga".to_owned()),
-        guest_addresses: vm.power.run.guest_addresses.to_vec(),
+        started: vm.power.run().started.map(|at| rfc3339(at.millis())),
+        guest_ready: vm.power.run().has_any_agent(),
+        guest_agent: vm.power.run().has_qemu_ga.then(|| "qemu-ga".to_owned()),
+        guest_addresses: vm.power.run().guest_addresses.to_vec(),
         container: vm.boot.is_container(),
         service: service_state(vm).map(Into::into),
-        awaited_shares: vm.shares.awaited.clone(),
+        awaited_shares: vm.shares.awaited().to_vec(),
         file_systems: vm.power.file_systems().iter().map(file_system).collect(),
         health: vm.health().map(keyword),
         cloud_init: vm.power.cloud_init_shown().map(|report| keyword(report.status)),
         parent: owned(state.families.parent(Guest::Vm(vm.id))),
         children: strings(state.families.children(Guest::Vm(vm.id))),
-        generation: vm.power.generation,
+        generation: vm.power.generation(),
         version: vm.version,
         image_sha256: owned(image_sha256(state, vm)),
         newer_image: state.images.newer_than(&vm.spec.image).map(|image| image.name.clone()),
         previous_image: owned(vm.boot.previous_image(&vm.spec)),
         first_image: owned(vm.boot.base_image()),
-        machine_type: vm.power.run.hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
+        machine_type: vm.power.run().hardware.as_ref().map(|hardware| hardware.machine_type.clone()),
         cpu_model: owned(cpu_model(vm)),
         next_start: next_start_with_secrets(vm, state),
         disk_missing: vm.volume.is_lost(),
-        storage: vm.volume.shared_storage.as_ref().map(|_| "shared".to_owned()),
-        storage_name: vm.spec.disk_bytes.map(|_| storage::name_of(vm.volume.shared_storage.as_deref()).to_owned()),
-        last_backup: vm
-            .recovery
-            .backups
-            .first()
-            .map(|_| vm.recovery.last_backup_ms().map_or("never".to_owned(), rfc3339)),
+        storage: vm.volume.is_shared().then(|| "shared".to_owned()),
+        storage_name: vm
+            .spec
+            .disk_bytes
+            .map(|_| storage::name_of(vm.volume.shared_storage().map(AsRef::as_ref)).to_owned()),
+        last_backup: vm.recovery.is_in_plan().then(|| vm.recovery.last_backup_ms().map_or("never".to_owned(), rfc3339)),
         backup_error: owned(vm.recovery.backup_error()),
         next_snapshot: next_snapshot(state, vm),
         expires: vm.expires_at_ms.map(rfc3339),
-        saved_memory: vm.power.resume.as_ref().map(|resume| resume.memory.bytes()),
+        saved_memory: vm.power.resume().map(|resume| resume.memory.bytes()),
         owner: vm.owner.to_string(),
         set: owned(state.set_of(&Subject::Vm(vm.id))),
-        ssh_keys: vm.boot.ssh_key_changes.as_ref().map(|changes| changes.status()),
+        ssh_keys: vm.boot.ssh_key_changes().map(|changes| changes.status()),
         created: rfc3339(vm.created.millis()),
         changed: rfc3339(vm.changed.millis()),
-        failures: vm.power.retries.failures,
-        retry: vm.power.retries.due_ms.map(rfc3339),
-        error: awaited_share(vm).or_else(|| owned(vm.power.error.as_deref())),
+        failures: vm.power.retries().failures,
+        retry: vm.power.retries().due_ms.map(rfc3339),
+        error: awaited_share(vm).or_else(|| owned(vm.power.error())),
     });
     add_operations(&mut view, state, vm);
     devices::add_to_view(&mut view, state, vm);
@@ -115,10 +114,10 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
     view.disk_from = node_name(state, operations.disk_move().map(|disk| disk.from));
     view.disk_trouble = owned(operations.disk_copy_error());
     view.disk_job = disk_job_text(vm);
-    view.disk_job_error = owned(operations.last.disk_job_error.as_deref());
-    view.migration_error = owned(operations.last.migration_error.as_deref());
+    view.disk_job_error = owned(operations.last_outcomes().disk_job_error.as_deref());
+    view.migration_error = owned(operations.last_outcomes().migration_error.as_deref());
     view.update = owned(operations.update().map(update::Update::describe_phase));
-    view.update_error = operations.last.update_failure.as_ref().map(|failure| failure.reason.to_string());
+    view.update_error = operations.last_outcomes().update_failure.as_ref().map(|failure| failure.reason.to_string());
     view.update_fallback = update::fallback(vm, state.rules()).map(|snapshot| snapshot.name.to_string());
     if let Some(way_back) = version::way_back(vm).filter(|_| state.rules().records_versions()) {
         view.rollback_to = (!way_back.is_taken).then(|| way_back.snapshot.name.to_string());
@@ -147,7 +146,7 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
 /// The last entry that changed the VM, its risks, or the kept volumes that its status names.
 pub(super) fn changed_seq(state: &State, vm: &Vm) -> u64 {
     let seq = blixard_risks::changed_seq(state, vm);
-    if vm.recovery.record.is_none() && state.kept_volumes(vm).next().is_none() {
+    if vm.recovery.record().is_none() && state.kept_volumes(vm).next().is_none() {
         return seq;
     }
     seq.max(state.directory(blixard_engine_state::ObjectKind::Volume).objects.seq)
@@ -178,7 +177,7 @@ pub(super) fn row(state: &State, vm: &Vm) -> view::VmRow {
         id: vm.id.0,
         name: owned(vm.name.as_deref()),
         state: vm.power.state_name().as_str().into(),
-        node: node_name(state, vm.power.node),
+        node: node_name(state, vm.power.node()),
         ip: vm.ip,
         created: rfc3339(vm.created.millis()),
         health: vm.health().map(keyword),
@@ -248,12 +247,12 @@ fn system_sha256<'a>(state: &'a State, vm: &Vm, spec: &VmSpec) -> Option<&'a str
 }
 
 fn image_sha256<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a str> {
-    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.image.as_ref()?.sha256))
+    system_sha256(state, vm, vm.effective_spec()).or(Some(&vm.boot.image()?.sha256))
 }
 
 /// The model that the guest has, or else the one that is set for its next start.
 fn cpu_model(vm: &Vm) -> Option<&str> {
-    let running = vm.power.run.hardware.as_ref().filter(|_| vm.power.is_active());
+    let running = vm.power.run().hardware.as_ref().filter(|_| vm.power.is_active());
     running.map(|hardware| hardware.cpu_model.as_str()).or(vm.effective_spec().cpu_model.as_deref())
 }
 

@@ -3,7 +3,7 @@
 use crate::warning::{Warning, some_of};
 use crate::write::Write;
 use blixard_engine_state::backup::{PlanSpec, Task};
-use blixard_engine_state::{Command, DesiredState, Plan, PlanVerb};
+use blixard_engine_state::{Command, Plan, PlanVerb};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -36,7 +36,7 @@ pub(super) fn left_unsaved(write: &Write<'_>) -> Vec<Warning> {
     let mut names = Vec::new();
     for vm in before.vms.iter().filter(|vm| old.selects(before, vm)) {
         // A spec file may delete or retag the VM in the same write.
-        let Some(vm) = after.vms.get(vm.id).filter(|vm| vm.power.desired != DesiredState::Deleted) else { continue };
+        let Some(vm) = after.vms.get(vm.id).filter(|vm| !vm.power.is_to_be_deleted()) else { continue };
         if !after.plans.iter().any(|plan| plan.selects(after, vm)) {
             names.push(vm.label());
         }

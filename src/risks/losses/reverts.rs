@@ -112,7 +112,7 @@ pub(super) fn detached_volumes(write: &Write<'_>) -> Vec<Warning> {
 
 pub(super) fn unused_memory(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, snapshot)) = revert(write) else { return Vec::new() };
-    if snapshot.memory.is_none() || vm.power.desired != DesiredState::Stopped || vm.is_in_sleep() {
+    if snapshot.memory.is_none() || vm.power.desired() != DesiredState::Stopped || vm.is_in_sleep() {
         return Vec::new();
     }
     vec![Warning::new(

@@ -4,7 +4,7 @@ use super::plans::changed_plan;
 use super::vm_settings::{dropped_mounts, dropped_secrets};
 use crate::warning::Warning;
 use crate::write::Write;
-use blixard_engine_state::{AccessTarget, DesiredState, HaPolicy};
+use blixard_engine_state::{AccessTarget, HaPolicy};
 
 pub(super) fn old_name(write: &Write<'_>) -> Vec<Warning> {
     let Some(name) = write.new_vm().and_then(|vm| vm.name.as_deref()) else { return Vec::new() };
@@ -12,7 +12,7 @@ pub(super) fn old_name(write: &Write<'_>) -> Vec<Warning> {
         return Vec::new();
     }
     for renamed in write.after.vms.formerly_named(name) {
-        if renamed.power.desired != DesiredState::Deleted && write.may_see(AccessTarget::Vm(renamed.id)) {
+        if !renamed.power.is_to_be_deleted() && write.may_see(AccessTarget::Vm(renamed.id)) {
             let new_name = renamed.label();
             return vec![Warning::new(
                 format!("vm {name} was renamed to {new_name}, so this creates an empty VM under the old name"),

@@ -49,7 +49,7 @@ pub(super) fn earlier_failure(write: &Write<'_>) -> Vec<Warning> {
         return Vec::from_iter(texts::failed_update(vm).map(Warning::without_remedy));
     }
     let has_recovered = texts::is_updating(vm) || vm.health() == Some(HealthState::Healthy);
-    let Some(failure) = &vm.operations.last.update_failure else { return Vec::new() };
+    let Some(failure) = &vm.operations.last_outcomes().update_failure else { return Vec::new() };
     if has_recovered || fallback(vm, rules).is_none() {
         return Vec::new();
     }
@@ -81,7 +81,7 @@ pub(super) fn volumes_with_newer_data(write: &Write<'_>) -> Vec<Warning> {
     let mounts = &earlier.service.mounts;
     let mut warnings = Vec::new();
     for volume in write.before.volumes.outside_snapshot(vm, snapshot.id) {
-        let is_mounted = vm.devices.plugs.iter().any(|plug| match &plug.device {
+        let is_mounted = vm.devices.plugs().iter().any(|plug| match &plug.device {
             Plugged::Volume { id, serial } if *id == volume.id => mounts.iter().any(|mount| *mount.volume == **serial),
             _ => false,
         });

@@ -3,7 +3,7 @@
 use crate::inheritance;
 use crate::warning::{Warning, the};
 use crate::write::Write;
-use blixard_engine_state::{Command, DesiredState, ExternalVerb, UserVerb};
+use blixard_engine_state::{Command, ExternalVerb, UserVerb};
 use std::collections::BTreeSet;
 
 /// Objects and history belong to a name, so a new user gets those of a deleted namesake.
@@ -36,7 +36,7 @@ pub(super) fn lost_secrets(write: &Write<'_>) -> Vec<Warning> {
         return Vec::new();
     }
     let (mut vms, mut needed) = (Vec::new(), BTreeSet::new());
-    for vm in after.vms.iter().filter(|vm| *vm.owner == *user && vm.power.desired != DesiredState::Deleted) {
+    for vm in after.vms.iter().filter(|vm| *vm.owner == *user && !vm.power.is_to_be_deleted()) {
         let used = Vec::from_iter(vm.spec.service.secrets.iter().filter(|secret| lost.contains(&secret.name)));
         if !used.is_empty() {
             vms.push(vm.label());

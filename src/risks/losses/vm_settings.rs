@@ -12,7 +12,7 @@ use blixard_text::duration;
 
 pub(super) fn keys_stay(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, VmVerb::Set { changes, .. })) = write.vm_verb() else { return Vec::new() };
-    let has_uefi_variables = vm.spec.firmware == Some(Firmware::Uefi) && vm.power.actual != ActualState::Defined;
+    let has_uefi_variables = vm.spec.firmware == Some(Firmware::Uefi) && vm.power.actual() != ActualState::Defined;
     if !has_uefi_variables || changes.secure_boot != Some(false) {
         return Vec::new();
     }
@@ -38,7 +38,7 @@ pub(super) fn restore_costs(write: &Write<'_>) -> Vec<Warning> {
 /// Users take `expires=` for a stop. A new VM with it, and a renewal, are ordinary.
 pub(super) fn first_expiry(write: &Write<'_>) -> Vec<Warning> {
     let Some((old, new)) = write.changed_vm() else { return Vec::new() };
-    let has_data = !old.spec.is_diskless() && old.power.node.is_some();
+    let has_data = !old.spec.is_diskless() && old.power.node().is_some();
     if !has_data || old.expires_at_ms.is_some() || new.expires_at_ms.is_none() {
         return Vec::new();
     }
@@ -106,7 +106,7 @@ pub(super) fn removed_mounts(write: &Write<'_>) -> Vec<Warning> {
 /// For the files that the guest does not report. The report of a spec file has a comment of its own.
 pub(super) fn changes_left_with_image(write: &Write<'_>) -> Vec<Warning> {
     let Some((old, new)) = write.changed_vm() else { return Vec::new() };
-    let has_run = old.boot.is_container() && old.power.generation > 0;
+    let has_run = old.boot.is_container() && old.power.generation() > 0;
     // Taking back a pending change leaves nothing behind.
     let is_new_image = new.spec.image != old.spec.image && new.spec.image != old.effective_spec().image;
     let has_loss = !old.boot.unmounted_data().is_empty();

@@ -15,8 +15,8 @@ pub(super) fn deleted_dependency(write: &Write<'_>) -> Vec<Warning> {
     for other in write.after.vms.depending_on(name) {
         // A forced deletion waits until its VM has stopped.
         let awaits_deletion =
-            other.power.desired == DesiredState::Stopped && write.after.calls.has_deferred_verb(other.id);
-        let stays = other.id != *vm && other.power.desired != DesiredState::Deleted && !awaits_deletion;
+            other.power.desired() == DesiredState::Stopped && write.after.calls.has_deferred_verb(other.id);
+        let stays = other.id != *vm && !other.power.is_to_be_deleted() && !awaits_deletion;
         if stays && write.before.predecessor(&other.owner, name).is_some() && write.may_see(AccessTarget::Vm(other.id))
         {
             dependents.push(other.label());

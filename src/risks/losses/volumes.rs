@@ -3,7 +3,7 @@
 use crate::warning::{Warning, the};
 use crate::write::Write;
 use blixard_engine_state::vm::device::DeviceVerb;
-use blixard_engine_state::{AccessTarget, ActualState, Command, VmVerb, VolumeVerb};
+use blixard_engine_state::{AccessTarget, Command, VmVerb, VolumeVerb};
 
 pub(super) fn part_of_snapshots(write: &Write<'_>) -> Vec<Warning> {
     let Command::Volume { volume, verb: VolumeVerb::Delete, .. } = write.command else { return Vec::new() };
@@ -33,7 +33,7 @@ pub(super) fn unchecked_detach(write: &Write<'_>) -> Vec<Warning> {
         return Vec::new();
     };
     let is_attached = write.before.volumes.attached_to(vm).any(|attached| *attached.name == **volume);
-    if !is_attached || vm.power.actual != ActualState::Running || vm.power.run.guest_ready {
+    if !is_attached || !vm.power.is_running() || vm.power.is_guest_ready() {
         return Vec::new();
     }
     vec![Warning::new(

@@ -23,7 +23,7 @@ pub use volumes::volume_file_system;
 
 use crate::object::Object;
 use crate::warning::Warning;
-use blixard_engine_state::{AccessTarget, DesiredState, State, Vm};
+use blixard_engine_state::{AccessTarget, State, Vm};
 
 /// A risk that an object has.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Finding {
 
 pub(crate) fn findings(state: &State, object: Object<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
-    if matches!(object, Object::Vm(vm) if vm.power.desired == DesiredState::Deleted) {
+    if matches!(object, Object::Vm(vm) if vm.power.is_to_be_deleted()) {
         return found;
     }
     for risk in RISKS {

@@ -5,11 +5,11 @@ use blixard_engine_state::{ActualState, State, Vm};
 
 /// A plan keeps its record of a VM until its first run without that VM.
 pub(super) fn was_saved(vm: &Vm) -> bool {
-    vm.recovery.has_left_plan || vm.recovery.last_backup_ms().is_some()
+    vm.recovery.has_left_plan() || vm.recovery.last_backup_ms().is_some()
 }
 
 pub(super) fn no_longer_saved(state: &State, vm: &Vm) -> Option<Warning> {
-    if vm.power.actual == ActualState::Deleting || state.is_disposable(vm) || is_selected(state, vm) {
+    if vm.power.actual() == ActualState::Deleting || state.is_disposable(vm) || is_selected(state, vm) {
         return None;
     }
     Some(Warning::new("a plan has saved it, and none saves it any longer", "add it to the vms= or the tag= of a plan"))

@@ -9,7 +9,7 @@ use blixard_engine_state::{HaPolicy, Node, NodeRole, State, Vm};
 const VOTERS_MIN: usize = 3;
 
 pub(super) fn impossible(state: &State, vm: &Vm) -> Option<Warning> {
-    let own = state.nodes.get(vm.power.node?)?;
+    let own = state.nodes.get(vm.power.node()?)?;
     // Nobody expects a failover from a cluster of one node.
     if state.nodes.iter().len() == 1 {
         return None;
@@ -37,8 +37,8 @@ pub(super) fn runs_vms(node: &Node) -> bool {
 
 /// Ignores free memory, cordons and outages. They pass, and a placement for each VM would cost too much.
 fn suits(state: &State, vm: &Vm, node: &Node) -> bool {
-    let storage = &vm.volume.shared_storage;
-    let has_storage = storage.is_none() || vm.volume.is_on_ceph() || *storage == node.platform.shared_storage;
+    let storage = vm.volume.shared_storage();
+    let has_storage = storage.is_none() || vm.volume.is_on_ceph() || storage == node.platform.shared_storage.as_ref();
     let has_devices = vm.spec.hostdevs.iter().all(|name| state.hostdevs.selector(name, node.id).is_some());
     runs_vms(node) && has_storage && has_devices && meets_constraints(vm, node)
 }

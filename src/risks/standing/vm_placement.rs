@@ -38,7 +38,7 @@ pub(super) fn unreachable_hostdevs(state: &State, vm: &Vm) -> Option<Warning> {
         let cause = format!("no node has every device of hostdev={names}, so the VM cannot start");
         return Some(Warning::new(cause, "see the list of hostdevs"));
     }
-    let node = state.nodes.get(vm.power.node?)?;
+    let node = state.nodes.get(vm.power.node()?)?;
     if !vm.has_local_disk() || has_all(node.id) {
         return None;
     }
@@ -51,7 +51,7 @@ pub(super) fn shared_node(state: &State, vm: &Vm) -> Option<Warning> {
         return None;
     }
     let group = vm.spec.constraints.anti_affinity.as_ref()?;
-    let node = &state.nodes.get(vm.power.node?)?.name;
+    let node = &state.nodes.get(vm.power.node()?)?.name;
     Some(Warning::new(
         format!("another VM with anti-affinity={group} runs on node '{node}', so this one cannot start there again"),
         "move one of them with 'migrate'",

@@ -17,13 +17,13 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
         // It restarts elsewhere without a backup.
         return None;
     }
-    if vm.volume.shared_storage.is_some() || volumes.iter().any(|volume| !volume.is_local()) {
+    if vm.volume.is_shared() || volumes.iter().any(|volume| !volume.is_local()) {
         return Some("only some of its disks are local: move them all to one kind of storage".to_owned());
     }
     if let Some(volume) = volumes.iter().find(|volume| volume.settings.skips_backups) {
         return Some(format!("volume '{}' has backup=no", volume.name));
     }
-    let own_node = vm.power.node.and_then(|id| state.nodes.get(id)).map(|node| &node.name);
+    let own_node = vm.power.node().and_then(|id| state.nodes.get(id)).map(|node| &node.name);
     let mut plans =
         Vec::from_iter(state.plans.iter().filter(|plan| Some(&plan.spec.node) != own_node && plan.selects(state, vm)));
     if plans.is_empty() {
@@ -45,7 +45,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
         ));
     }
     // After the loss of its own node, `recovery-error` says why it waits.
-    let is_stranded = vm.power.node.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.lease.expired);
+    let is_stranded = vm.power.node().and_then(|id| state.nodes.get(id)).is_some_and(|node| node.lease.expired);
     if !is_stranded && let Err(refusal) = state.check_has_recovery_target(vm) {
         return Some(format!("no other node could run the VM: {}", refusal.message));
     }

@@ -10,7 +10,7 @@ use std::path::Path;
 pub(super) const UNMOUNTED_DATA: &str = "data-unmounted";
 
 pub(super) fn has_volumes(vm: &Vm) -> bool {
-    vm.devices.plugs.iter().any(|plug| plug.volume().is_some())
+    vm.devices.plugs().iter().any(|plug| plug.volume().is_some())
 }
 
 pub(super) fn paused_for_move(_state: &State, vm: &Vm) -> Option<Warning> {
@@ -127,7 +127,7 @@ pub(super) fn failed_write(_state: &State, vm: &Vm) -> Option<Warning> {
 
 pub(super) fn skipped_snapshot(_state: &State, vm: &Vm) -> Option<Warning> {
     vm.spec.snapshot_interval_ms()?;
-    vm.operations.last.disk_job_error.as_ref()?;
+    vm.operations.last_outcomes().disk_job_error.as_ref()?;
     let attempt_ms = vm.volume.last_scheduled_ms;
     let mut scheduled = vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
     if attempt_ms == 0 || scheduled.any(|snapshot| snapshot.created.millis() >= attempt_ms) {

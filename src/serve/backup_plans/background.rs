@@ -3,7 +3,7 @@
 use super::{Purpose, Runner};
 use blixard_engine::local::backup_job::{Action, Phase, Progress};
 use blixard_engine::until;
-use blixard_engine_state::{ActualState, Command, Conditions, Principal, Vm, VmId, VmVerb};
+use blixard_engine_state::{Command, Conditions, Principal, Vm, VmId, VmVerb};
 use blixard_fs::{BackgroundRequest, BackgroundRequests};
 use blixard_text::Refusal;
 use blixard_util::blocking;
@@ -124,5 +124,5 @@ fn uses_disks(vm: &Vm) -> bool {
 }
 
 fn is_in_service(vm: &Vm) -> bool {
-    vm.power.actual == ActualState::Running || vm.is_in_sleep()
+    vm.power.is_running() || vm.is_in_sleep()
 }

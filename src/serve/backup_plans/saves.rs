@@ -231,13 +231,13 @@ fn readiness(state: &State, plan: &Plan, id: VmId) -> Readiness {
             return Readiness::Busy(refusal.message);
         }
     }
-    let has_data = !vm.spec.is_diskless() && vm.power.actual != ActualState::Defined;
+    let has_data = !vm.spec.is_diskless() && vm.power.actual() != ActualState::Defined;
     let has_base = vm.volume.snapshots.iter().any(|snapshot| snapshot.base_of == Some(plan.id));
     Readiness::Free { reads_whole_disk: has_data && (!has_base || plan.verify.error.is_some()) }
 }
 
 fn has_live_node(state: &State, vm: &Vm) -> bool {
-    vm.power.node.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live())
+    vm.power.node().and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live())
 }
 
 fn is_merging(state: &State, id: VmId) -> bool {

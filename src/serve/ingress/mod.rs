@@ -191,7 +191,7 @@ impl Ingress {
         match opened {
             Err(obstacle) => reply_route(&mut call, Err(obstacle)).await,
             Ok(Opened { guest: GuestConnection::Direct(stream), claim }) => {
-                reply_route(&mut call, Ok(Route::Direct { generation: claim.vm.power.generation })).await?;
+                reply_route(&mut call, Ok(Route::Direct { generation: claim.vm.power.generation() })).await?;
                 call.pass(&[stream.as_fd()]).await?;
                 drop(stream);
                 self.hold(call, claim).await

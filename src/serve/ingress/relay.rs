@@ -9,7 +9,7 @@ use blixard_engine::{Engine, until};
 use blixard_engine_agent::{Agent, GuestConnection};
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::vm::visitors::{holds_visitors, startup_deadline_ms};
-use blixard_engine_state::{ActualState, NodeId, Vm, VmId};
+use blixard_engine_state::{NodeId, Vm, VmId};
 use blixard_gateway::fair_share::{FairShare, Slot};
 use blixard_gateway::ingress::protocol::{Obstacle, SILENCE_TIMEOUT};
 use blixard_ninep::identity::Identity;
@@ -165,7 +165,7 @@ impl Relay {
 
     /// True if the server in this node's guest has yet to listen. Another node has done that waiting itself.
     fn may_be_starting(&self, vm: &Vm) -> bool {
-        if vm.power.node != Some(self.node) || self.answered.lock().get(&vm.id) == Some(&vm.power.generation) {
+        if !vm.power.is_on(self.node) || self.answered.lock().get(&vm.id) == Some(&vm.power.generation()) {
             return false;
         }
         let Ok(now) = self.engine.time() else { return false };
@@ -174,7 +174,7 @@ impl Relay {
 
     fn record_answer(&self, vm: &Vm) {
         let mut answered = self.answered.lock();
-        if answered.insert(vm.id, vm.power.generation).is_none() {
+        if answered.insert(vm.id, vm.power.generation()).is_none() {
             let state = self.engine.state();
             answered.retain(|id, _| state.vms.get(*id).is_some());
         }
@@ -183,7 +183,7 @@ impl Relay {
     /// For a connection that an earlier daemon has opened. None if that run of the VM is no longer on this node.
     pub(super) async fn reclaim(&self, id: VmId, generation: u64) -> Option<Claim> {
         let vm = self.engine.state().vms.get(id).cloned()?;
-        if vm.power.node != Some(self.node) || vm.power.generation != generation || !vm.power.is_active() {
+        if !vm.power.is_on(self.node) || vm.power.generation() != generation || !vm.power.is_active() {
             return None;
         }
         let slot = self.connections.take(id)?;
@@ -192,7 +192,7 @@ impl Relay {
 
     fn is_lost(&self, id: VmId) -> bool {
         let state = self.engine.state();
-        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node?));
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node()?));
         node.is_none_or(|node| node.lease.expired)
     }
 
@@ -203,7 +203,7 @@ impl Relay {
     /// Why a wake has failed.
     fn explain(&self, id: VmId, code: Code) -> Obstacle {
         let state = self.engine.state();
-        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node?));
+        let node = state.vms.get(id).and_then(|vm| state.nodes.get(vm.power.node()?));
         match code {
             _ if node.is_some_and(|node| !node.is_live()) => Obstacle::NodeUnreachable,
             Code::NoSpace => Obstacle::NoRoom,
@@ -213,13 +213,13 @@ impl Relay {
 
     /// True if the VM has stopped, moved or started again. Its end of a connection is then gone without a word.
     fn has_left(&self, before: &Vm) -> bool {
-        let place = |vm: &Vm| (vm.power.node, vm.power.generation, vm.power.is_active());
+        let place = |vm: &Vm| (vm.power.node(), vm.power.generation(), vm.power.is_active());
         self.engine.state().vms.get(before.id).is_none_or(|vm| place(vm) != place(before))
     }
 
     async fn connect(&self, vm: &Vm, port: u16) -> Result<GuestConnection, Obstacle> {
         let is_listed = vm.spec.serving.http.iter().any(|listed| listed.get() == port);
-        let Some(node) = vm.power.node.filter(|_| vm.power.actual == ActualState::Running && is_listed) else {
+        let Some(node) = vm.power.node().filter(|_| vm.power.is_running() && is_listed) else {
             return Err(Obstacle::NotRunning);
         };
         if node != self.node {

@@ -209,7 +209,7 @@ impl Fixture {
     }
 
     pub async fn wait_for_state(&self, id: VmId, actual: ActualState) -> Arc<Vm> {
-        self.wait_until(id, &actual.to_string(), |vm| vm.power.actual == actual).await
+        self.wait_until(id, &actual.to_string(), |vm| vm.power.actual() == actual).await
     }
 
     /// Waits until the VM has been deleted.

@@ -24,18 +24,18 @@ fn events(fixture: &Fixture, vm: VmId) -> Vec<String> {
 async fn an_ignored_stop_is_shown_until_the_next_start() {
     let (fixture, vm) = running_vm(true).await;
     fixture.stop(vm).await;
-    assert_eq!(fixture.wait_for_state(vm, ActualState::Stopped).await.power.error.as_deref(), Some(KILLED));
+    assert_eq!(fixture.wait_for_state(vm, ActualState::Stopped).await.power.error(), Some(KILLED));
     let expected = ["stopping".to_owned(), format!("trouble {KILLED}"), "stopped".to_owned()];
     assert!(events(&fixture, vm).ends_with(&expected), "{:?}", events(&fixture, vm));
     fixture.start(vm).await;
-    assert_eq!(fixture.vm(vm).power.error, None);
+    assert_eq!(fixture.vm(vm).power.error(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_ignored_restart_is_shown() {
     let (fixture, vm) = running_vm(true).await;
     fixture.send(vm, VmVerb::Restart).await.unwrap();
-    assert_eq!(fixture.wait_for_state(vm, ActualState::Running).await.power.generation, 2);
+    assert_eq!(fixture.wait_for_state(vm, ActualState::Running).await.power.generation(), 2);
     assert!(events(&fixture, vm).contains(&format!("trouble {KILLED}")), "{:?}", events(&fixture, vm));
 }
 
@@ -46,6 +46,6 @@ async fn a_clean_stop_and_a_requested_kill_have_no_error() {
         fixture.stop(vm).await;
         advance(Duration::from_secs(1)).await;
         fixture.send(vm, VmVerb::Kill).await.unwrap();
-        assert_eq!(fixture.wait_for_state(vm, ActualState::Stopped).await.power.error, None);
+        assert_eq!(fixture.wait_for_state(vm, ActualState::Stopped).await.power.error(), None);
     }
 }

@@ -35,9 +35,9 @@ async fn a_panic_in_a_linked_task_restarts_the_actor_and_spares_the_vm() {
     let mut fault = Some(Fault::Panic);
     fixture.host.set_rule(move |_, name| fault.take_if(|_| name == "guest"));
     let vm = start_cloud_vm(&fixture).await;
-    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.power.run.cloud_init.is_some()).await;
+    let observed = fixture.wait_until(vm, "cloud-init is reported", |vm| vm.power.run().cloud_init.is_some()).await;
     assert_eq!(
-        (observed.power.actual, observed.power.generation, fixture.host.launches(vm.0)),
+        (observed.power.actual(), observed.power.generation(), fixture.host.launches(vm.0)),
         (ActualState::Running, 1, 1)
     );
     assert_eq!(count(&fixture, "vm").restarts, 1);
@@ -51,8 +51,8 @@ async fn a_linked_task_that_keeps_panicking_is_reported_on_the_vm() {
     let fixture = Fixture::new().await;
     fixture.host.set_rule(|_, name| (name == "guest").then_some(Fault::Panic));
     let vm = start_cloud_vm(&fixture).await;
-    let observed = fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
-    let error = observed.power.error.as_deref().unwrap();
+    let observed = fixture.wait_until(vm, "given up", |vm| vm.power.error().is_some()).await;
+    let error = observed.power.error().unwrap();
     assert!(error.contains("the task cloud-init failed"), "{error}");
     assert_eq!(count(&fixture, "vm").restarts, RestartPolicy::ACTOR.restarts_max as u64);
 }
@@ -64,7 +64,7 @@ async fn a_linked_task_ends_with_its_vm() {
     let before = tasks();
     fixture.host.set_rule(|_, name| (name == "guest").then_some(Fault::Hang));
     let vm = start_cloud_vm(&fixture).await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
     advance(Duration::from_secs(1)).await;
     assert!(count(&fixture, "cloud-init").live > 0);
     fixture.send(vm, VmVerb::Kill).await.unwrap();

@@ -18,8 +18,8 @@ fn task_lines(fixture: &Fixture) -> Vec<String> {
 async fn neighbour(fixture: &Fixture) -> (blixard::engine::state::VmId, u32) {
     let vm = fixture.new_vm(spec()).await;
     fixture.start(vm).await;
-    let observed = fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
-    (vm, observed.power.run.pid.unwrap())
+    let observed = fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
+    (vm, observed.power.run().pid.unwrap())
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,7 +30,7 @@ async fn vm_survives_a_panic_at_any_step() {
         let vm = fixture.new_vm(spec()).await;
         fixture.host.set_rule(move |number, _| (number == n).then_some(Fault::Panic));
         fixture.start(vm).await;
-        fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+        fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
         assert_eq!(fixture.host.launches(vm.0), 1, "call {n}");
         fixture.send(vm, VmVerb::Pause).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Paused).await;
@@ -49,7 +49,7 @@ async fn vm_survives_a_panic_at_any_step() {
     }
     let observed = fixture.vm(other);
     assert_eq!(
-        (observed.power.actual, observed.power.generation, observed.power.run.pid),
+        (observed.power.actual(), observed.power.generation(), observed.power.run().pid),
         (ActualState::Running, 1, Some(pid))
     );
     assert_eq!(fixture.host.launches(other.0), 1);
@@ -64,12 +64,12 @@ async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
         let vm = fixture.new_vm(spec()).await;
         if victim != "launch" {
             fixture.start(vm).await;
-            fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+            fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
         }
         fixture.host.set_rule(move |_, name| (name == victim).then_some(Fault::Panic));
         fixture.send(vm, verb).await.unwrap();
-        let observed = fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
-        let error = observed.power.error.as_deref().unwrap();
+        let observed = fixture.wait_until(vm, "given up", |vm| vm.power.error().is_some()).await;
+        let error = observed.power.error().unwrap();
         assert!(error.contains("given up: it panicked: injected into") && error.contains("kill"), "{error}");
         let hits = fixture.host.calls().iter().filter(|name| *name == victim).count();
         assert_eq!(hits, RestartPolicy::ACTOR.restarts_max + 1, "{victim}");
@@ -82,7 +82,7 @@ async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
         fixture.send(vm, VmVerb::Kill).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Stopped).await;
         fixture.start(vm).await;
-        fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready && vm.power.error.is_none()).await;
+        fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready() && vm.power.error().is_none()).await;
         let lines = task_lines(&fixture).join("\n");
         assert!(!lines.contains("given up"), "{lines}");
         fixture.send(vm, VmVerb::Kill).await.unwrap();
@@ -93,7 +93,7 @@ async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
     }
     let observed = fixture.vm(other);
     assert_eq!(
-        (observed.power.actual, observed.power.generation, observed.power.run.pid),
+        (observed.power.actual(), observed.power.generation(), observed.power.run().pid),
         (ActualState::Running, 1, Some(pid))
     );
 }
@@ -104,7 +104,7 @@ async fn verb_sent_during_the_final_panic_is_executed() {
     let fixture = Fixture::new().await;
     let vm = fixture.new_vm(spec()).await;
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
     let hits = Arc::new(AtomicUsize::new(0));
     let count = hits.clone();
     fixture.host.set_rule(move |_, name| match name {
@@ -128,7 +128,7 @@ async fn resources_left_by_a_panic_are_released() {
         let vm = fixture.new_vm(spec()).await;
         fixture.host.set_rule(move |_, name| (name == victim).then_some(Fault::Panic));
         fixture.start(vm).await;
-        fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
+        fixture.wait_until(vm, "given up", |vm| vm.power.error().is_some()).await;
         fixture.host.heal();
         fixture.send(vm, VmVerb::Kill).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Stopped).await;
@@ -145,10 +145,10 @@ async fn vm_exiting_while_its_actor_is_down_is_forgotten() {
     let fixture = Fixture::new().await;
     let vm = fixture.new_vm(spec()).await;
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
     fixture.host.set_rule(|_, name| (name == "pause").then_some(Fault::Panic));
     fixture.send(vm, VmVerb::Pause).await.unwrap();
-    fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
+    fixture.wait_until(vm, "given up", |vm| vm.power.error().is_some()).await;
     fixture.host.heal();
     fixture.host.simulated.end(&fixture.host.run_dirs(vm.0)[0], VmExit::PoweredOff);
     fixture.send(vm, VmVerb::Kill).await.unwrap();
@@ -164,11 +164,11 @@ async fn agent_restart_recreates_an_abandoned_actor() {
     let vm = fixture.new_vm(spec()).await;
     fixture.host.set_rule(|_, name| (name == "launch").then_some(Fault::Panic));
     fixture.start(vm).await;
-    fixture.wait_until(vm, "given up", |vm| vm.power.error.is_some()).await;
+    fixture.wait_until(vm, "given up", |vm| vm.power.error().is_some()).await;
     fixture.host.heal();
     fixture.stop_agent().await;
     fixture.start_agent().await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready && vm.power.error.is_none()).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready() && vm.power.error().is_none()).await;
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }
 

@@ -8,7 +8,7 @@ use crate::support::random::Random;
 use blixard::engine::hypervisor::VmExit;
 use blixard::engine::log::AppendError;
 use blixard::engine::log::memory::AppendFault as LogFault;
-use blixard::engine::state::{ActualState, DesiredState, HaPolicy, RestartPolicy, Vm, VmId, VmSpec, VmVerb};
+use blixard::engine::state::{ActualState, HaPolicy, RestartPolicy, Vm, VmId, VmSpec, VmVerb};
 use blixard::text::Code;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -135,7 +135,7 @@ impl Scenario {
         }
         let vms: Vec<Arc<Vm>> = fixture.engine.state().vms.iter().cloned().collect();
         for vm in vms {
-            if vm.power.desired == DesiredState::Deleted {
+            if vm.power.is_to_be_deleted() {
                 fixture.wait_until_deleted(vm.id).await;
                 assert_eq!(
                     (fixture.host.resources(vm.id.0).len(), fixture.host.disk_count(vm.id.0)),
@@ -145,14 +145,14 @@ impl Scenario {
                 continue;
             }
             let vm = fixture.wait_until(vm.id, "settled", |vm| vm.is_settled()).await;
-            let runs = matches!(vm.power.actual, ActualState::Running | ActualState::Paused);
+            let runs = matches!(vm.power.actual(), ActualState::Running | ActualState::Paused);
             let dirs: Vec<String> = fixture
                 .host
                 .run_dirs(vm.id.0)
                 .iter()
                 .map(|dir| dir.file_name().unwrap().to_str().unwrap().to_owned())
                 .collect();
-            let expected: Vec<String> = runs.then(|| vm.power.generation.to_string()).into_iter().collect();
+            let expected: Vec<String> = runs.then(|| vm.power.generation().to_string()).into_iter().collect();
             assert_eq!(dirs, expected, "{context}: {vm:?}");
             assert_eq!(fixture.host.resources(vm.id.0).len(), if runs { 3 } else { 0 }, "{context}: {vm:?}");
             let allowed_launches = self.allowed_launches.get(&vm.id).copied().unwrap_or_default();
@@ -160,9 +160,9 @@ impl Scenario {
                 self.crashes || fixture.host.launches(vm.id.0) <= allowed_launches,
                 "{context}: launched without a reason: {vm:?}"
             );
-            let error = vm.power.error.as_deref().filter(|error| !error.starts_with("killed after the grace period"));
+            let error = vm.power.error().filter(|error| !error.starts_with("killed after the grace period"));
             assert!(
-                self.crashes || (vm.power.retries.failures == 0 && error.is_none()),
+                self.crashes || (vm.power.retries().failures == 0 && error.is_none()),
                 "{context}: unexpected failure: {vm:?}"
             );
         }
@@ -179,7 +179,7 @@ impl Scenario {
             .state()
             .vms
             .iter()
-            .filter(|vm| matches!(vm.power.actual, ActualState::Running | ActualState::Paused))
+            .filter(|vm| matches!(vm.power.actual(), ActualState::Running | ActualState::Paused))
             .count();
         assert_eq!(fixture.host.simulated.run_dirs().len(), live, "{context}");
     }

@@ -39,7 +39,7 @@ async fn start_stop_and_delete(vms: u64) {
     let new = (0..vms).map(|_| Command::VmNew { name: None, spec: spec(), key: None }).collect();
     fixture.engine.submit(root(), new).await.unwrap();
     send_to_all(&fixture, vms, VmVerb::Start, |state| {
-        state.vms.iter().all(|vm| vm.power.actual == ActualState::Running && vm.power.run.guest_ready)
+        state.vms.iter().all(|vm| vm.power.is_running() && vm.power.is_guest_ready())
     })
     .await;
     println!("running after {:?}", started.elapsed());
@@ -47,7 +47,7 @@ async fn start_stop_and_delete(vms: u64) {
     assert!(lines.contains(&("machines".to_owned(), vms.to_string())), "{lines:?}");
     assert!(lines.contains(&("task".to_owned(), format!("vm/* {vms}"))), "{lines:?}");
     send_to_all(&fixture, vms, VmVerb::Stop { grace_ms: None }, |state| {
-        state.vms.iter().all(|vm| vm.power.actual == ActualState::Stopped)
+        state.vms.iter().all(|vm| vm.power.actual() == ActualState::Stopped)
     })
     .await;
     println!("stopped after {:?}", started.elapsed());
@@ -112,7 +112,7 @@ async fn verbs_racing_with_actor_exit_are_not_lost() {
     }
     for vm in 1..=WRITERS {
         let observed = fixture.wait_until(VmId(vm), "settled", |vm| vm.is_settled()).await;
-        assert_eq!((observed.power.actual, fixture.host.resources(vm).len()), (ActualState::Stopped, 0));
+        assert_eq!((observed.power.actual(), fixture.host.resources(vm).len()), (ActualState::Stopped, 0));
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }

@@ -14,7 +14,7 @@ async fn the_wait_ends_with_a_stop_at_its_deadline_or_when_the_other_vm_is_ready
     let app = fixture.new_vm(waiting).await;
     let state_after = async |seconds| {
         advance(Duration::from_secs(seconds)).await;
-        (fixture.vm(app).power.actual, fixture.vm(app).power.error.is_some())
+        (fixture.vm(app).power.actual(), fixture.vm(app).power.error().is_some())
     };
 
     fixture.start(app).await;

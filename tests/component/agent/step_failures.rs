@@ -23,16 +23,15 @@ async fn start_and_check(fixture: &Fixture, vm: VmId, context: &str) -> usize {
     let held = || fixture.host.resources(vm.0);
     // The process may have exited since it was reported running; that is reported after the rollback. Running with an
     // error means that the hypervisor reported an exit but the process cannot be killed yet.
-    let is_settled = |vm: &Vm| {
-        vm.is_settled() && (vm.power.actual != ActualState::Running || held().len() == 3 || vm.power.error.is_some())
-    };
+    let is_settled =
+        |vm: &Vm| vm.is_settled() && (!vm.power.is_running() || held().len() == 3 || vm.power.error().is_some());
     let observed = fixture.wait_until(vm, "settled", is_settled).await;
     let (calls, held) = (fixture.host.calls().len(), held());
-    if observed.power.actual == ActualState::Running {
+    if observed.power.is_running() {
         return calls;
     }
-    assert_eq!(observed.power.actual, ActualState::Failed, "{context}");
-    let error = observed.power.error.as_deref().unwrap_or_default();
+    assert_eq!(observed.power.actual(), ActualState::Failed, "{context}");
+    let error = observed.power.error().unwrap_or_default();
     assert!(error.contains("start"), "{context}: the error suggests no remedy: {error}");
     let listed = fixture.leftovers();
     assert!(held.is_subset(&listed), "{context}: {held:?} is held, and {listed:?} listed");
@@ -43,11 +42,11 @@ async fn start_and_check(fixture: &Fixture, vm: VmId, context: &str) -> usize {
 async fn recover_and_delete(fixture: &Fixture, vm: VmId, wait_first: bool, context: &str) {
     fixture.host.heal();
     // A VM reported as exited whose process could not be killed fails once the kill succeeds.
-    let will_fail = fixture.vm(vm).power.actual == ActualState::Running && fixture.vm(vm).power.error.is_some();
+    let will_fail = fixture.vm(vm).power.is_running() && fixture.vm(vm).power.error().is_some();
     if wait_first || will_fail {
         advance(CLEANUP_RETRY_WAIT).await;
         assert_eq!(fixture.leftovers(), BTreeSet::new(), "{context}: retried");
-        if fixture.vm(vm).power.actual == ActualState::Failed {
+        if fixture.vm(vm).power.actual() == ActualState::Failed {
             assert_eq!(fixture.host.resources(vm.0), BTreeSet::new(), "{context}: retried");
         }
     }
@@ -57,7 +56,7 @@ async fn recover_and_delete(fixture: &Fixture, vm: VmId, wait_first: bool, conte
     advance(CLEANUP_RETRY_WAIT).await;
     assert_eq!(fixture.leftovers(), BTreeSet::new(), "{context}: while it runs");
     assert_eq!(fixture.host.resources(vm.0).len(), 3, "{context}: while it runs");
-    assert_eq!(fixture.vm(vm).power.actual, ActualState::Running, "{context}");
+    assert_eq!(fixture.vm(vm).power.actual(), ActualState::Running, "{context}");
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     fixture.wait_for_state(vm, ActualState::Stopped).await;
     fixture.send(vm, VmVerb::Delete).await.unwrap();
@@ -112,7 +111,7 @@ async fn hung_start_step_times_out() {
         fixture.start(vm).await;
         let observed = fixture.wait_until(vm, "settled", |vm| vm.is_settled()).await;
         let calls = fixture.host.calls().len();
-        if observed.power.actual == ActualState::Failed {
+        if observed.power.actual() == ActualState::Failed {
             let held = fixture.host.resources(vm.0);
             assert!(held.is_subset(&fixture.leftovers()), "{context}: {held:?}");
         }
@@ -139,7 +138,7 @@ async fn start_with_unwritable_files_fails_cleanly() {
         }
         fixture.start(vm).await;
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
-        assert!(observed.power.error.as_deref().unwrap().contains("start"), "'{blocked}'");
+        assert!(observed.power.error().unwrap().contains("start"), "'{blocked}'");
         assert_eq!(
             (fixture.host.resources(vm.0), fixture.leftovers()),
             (BTreeSet::new(), BTreeSet::new()),
@@ -158,8 +157,8 @@ async fn start_with_unwritable_files_fails_cleanly() {
     std::fs::rename(&image, &moved).unwrap();
     fixture.start(vm).await;
     let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
-    assert!(observed.power.error.as_deref().unwrap().contains("the image 'tiny' is not on this node"));
-    assert_eq!(observed.power.retries.due_ms, None);
+    assert!(observed.power.error().unwrap().contains("the image 'tiny' is not on this node"));
+    assert_eq!(observed.power.retries().due_ms, None);
     std::fs::rename(&moved, &image).unwrap();
     recover_and_delete(&fixture, vm, true, "image missing").await;
 }

@@ -50,7 +50,7 @@ impl Stack {
     }
 
     fn error(&self, vm: VmId) -> String {
-        self.fixture.vm(vm).power.error.as_deref().unwrap_or_default().to_owned()
+        self.fixture.vm(vm).power.error().unwrap_or_default().to_owned()
     }
 
     async fn send_both(&self, verb: VmVerb) {
@@ -78,7 +78,10 @@ async fn a_database_outlasts_its_application_and_says_why() {
     assert!(stack.db_is_up_after(10).await);
     assert!(stack.error(stack.db).starts_with("waiting for vm 'app' to stop"), "{}", stack.error(stack.db));
     stack.assert_db_outlasts_app().await;
-    assert_eq!((stack.fixture.vm(stack.db).power.actual, stack.error(stack.db)), (ActualState::Stopped, String::new()));
+    assert_eq!(
+        (stack.fixture.vm(stack.db).power.actual(), stack.error(stack.db)),
+        (ActualState::Stopped, String::new())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +90,7 @@ async fn a_restart_stops_the_application_first_and_starts_it_last() {
     stack.fixture.host.simulated.set_behaviour(Behaviour { boot: Duration::from_secs(60), ..Behaviour::default() });
     stack.send_both(VmVerb::Restart).await;
     stack.assert_db_outlasts_app().await;
-    let states = || [stack.db, stack.app].map(|vm| stack.fixture.vm(vm).power.actual);
+    let states = || [stack.db, stack.app].map(|vm| stack.fixture.vm(vm).power.actual());
     assert_eq!(states(), [ActualState::Running, ActualState::Starting]);
     advance(Duration::from_secs(100)).await;
     assert_eq!(states(), [ActualState::Running; 2]);
@@ -102,7 +105,7 @@ async fn an_application_that_is_off_at_once_still_waits_for_the_restart_of_its_d
     advance(Duration::from_millis(500)).await;
     stack.fixture.send(stack.db, VmVerb::Restart).await.unwrap();
     assert!(!stack.db_is_up_after(10).await);
-    assert_eq!(stack.fixture.vm(stack.app).power.actual, ActualState::Starting);
+    assert_eq!(stack.fixture.vm(stack.app).power.actual(), ActualState::Starting);
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,7 +127,7 @@ async fn the_wait_ends_at_its_deadline_with_a_kill_or_with_the_process() {
             _ => stack.power_off(stack.db),
         }
         assert!(!stack.db_is_up_after(2).await, "{ending}");
-        let outcome = (stack.fixture.vm(stack.db).power.actual, stack.error(stack.db));
+        let outcome = (stack.fixture.vm(stack.db).power.actual(), stack.error(stack.db));
         assert_eq!(outcome, (ActualState::Stopped, String::new()), "{ending}");
         assert!(stack.first_run(stack.app).is_some());
     }

@@ -28,11 +28,8 @@ async fn an_exit_is_shown_even_while_an_earlier_report_is_stuck() {
             assert!(fixture.host.simulated.end(&fixture.host.run_dirs(vm.0)[0], exit));
             advance(Duration::from_secs(2)).await;
             let shown = || fixture.engine.shown_state().vms.get(vm).cloned().unwrap();
-            assert_eq!(fixture.vm(vm).power.actual, ActualState::Running);
-            assert_eq!(
-                (shown().power.actual, shown().power.error.as_deref(), shown().is_uncommitted()),
-                (state, error, true)
-            );
+            assert_eq!(fixture.vm(vm).power.actual(), ActualState::Running);
+            assert_eq!((shown().power.actual(), shown().power.error(), shown().is_uncommitted()), (state, error, true));
             assert_eq!(fixture.wait_for_state(vm, state).await, shown());
         }
     }

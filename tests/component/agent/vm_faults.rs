@@ -22,7 +22,7 @@ fn spec_with_restart(restart: RestartPolicy) -> VmSpec {
 async fn start_vm(fixture: &Fixture, spec: VmSpec) -> VmId {
     let vm = fixture.new_vm(spec).await;
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
     vm
 }
 
@@ -52,29 +52,29 @@ async fn crash_loop_backs_off_and_gives_up() {
         crash(&fixture, vm);
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
         assert_eq!(
-            (observed.power.retries.failures, observed.power.error.as_deref().unwrap().contains("panicked")),
+            (observed.power.retries().failures, observed.power.error().unwrap().contains("panicked")),
             (failures, true)
         );
         let pause_ms = (RETRY_FIRST_MS << (failures - 1)).min(RETRY_MAX_MS);
-        let again = fixture.wait_until(vm, "ready after the restart", |vm| vm.power.run.guest_ready);
+        let again = fixture.wait_until(vm, "ready after the restart", |vm| vm.power.is_guest_ready());
         assert_duration(again, Duration::from_millis(pause_ms), &format!("after {failures} failures")).await;
     }
     crash(&fixture, vm);
     let observed = fixture
-        .wait_until(vm, "permanently failed", |vm| vm.is_settled() && vm.power.actual == ActualState::Failed)
+        .wait_until(vm, "permanently failed", |vm| vm.is_settled() && vm.power.actual() == ActualState::Failed)
         .await;
-    assert_eq!((observed.power.retries.failures, observed.power.desired), (FAILURES_MAX, DesiredState::Running));
+    assert_eq!((observed.power.retries().failures, observed.power.desired()), (FAILURES_MAX, DesiredState::Running));
     advance(Duration::from_secs(3600)).await;
     assert_eq!(fixture.host.launches(vm.0), usize::try_from(FAILURES_MAX).unwrap());
     assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
     // A manual start resets the failure count, and so does a long stable run.
     fixture.start(vm).await;
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready && vm.power.retries.failures == 0).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready() && vm.power.retries().failures == 0).await;
     crash(&fixture, vm);
-    fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready && vm.power.retries.failures == 1).await;
+    fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready() && vm.power.retries().failures == 1).await;
     advance(Duration::from_millis(STABLE_UPTIME_MS)).await;
     crash(&fixture, vm);
-    assert_eq!(fixture.wait_for_state(vm, ActualState::Failed).await.power.retries.failures, 1);
+    assert_eq!(fixture.wait_for_state(vm, ActualState::Failed).await.power.retries().failures, 1);
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }
 
@@ -103,8 +103,8 @@ async fn exited_vm_follows_its_restart_policy() {
         };
         let generation = 1 + u64::from(expected == ActualState::Running);
         let settled = fixture.wait_until(vm, "in the expected state", |vm| {
-            vm.power.actual == expected
-                && vm.power.generation == generation
+            vm.power.actual() == expected
+                && vm.power.generation() == generation
                 && (vm.is_settled() || expected != ActualState::Running)
         });
         assert_duration(settled, Duration::from_millis(pause_ms), &of).await;
@@ -156,7 +156,7 @@ async fn hung_launch_times_out_and_can_be_stopped() {
         let vm = fixture.new_vm(spec()).await;
         fixture.start(vm).await;
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
-        assert!(observed.power.error.as_deref().unwrap().contains("did not start within"), "{observed:?}");
+        assert!(observed.power.error().unwrap().contains("did not start within"), "{observed:?}");
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
         fixture.start(vm).await;
         advance(Duration::from_secs(1)).await;
@@ -168,7 +168,7 @@ async fn hung_launch_times_out_and_can_be_stopped() {
         advance(Duration::from_secs(1)).await;
         fixture.host.heal();
         fixture.send(vm, VmVerb::Restart).await.unwrap();
-        assert_duration(fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready), Duration::ZERO, "a restart")
+        assert_duration(fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()), Duration::ZERO, "a restart")
             .await;
         assert_eq!(fixture.host.run_dirs(vm.0).len(), 1);
     }
@@ -188,7 +188,7 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0), "{of}");
         // Both ways fail.
         fixture.start(vm).await;
-        fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready).await;
+        fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready()).await;
         fixture.host.set_rule(move |_, name| match name {
             "kill" => Some(fault),
             "power down" => Some(Fault::FalseSuccess),
@@ -197,18 +197,18 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         });
         fixture.send(vm, VmVerb::Restart).await.unwrap();
         fixture.send(vm, VmVerb::Kill).await.unwrap();
-        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
-        assert!(observed.power.error.as_deref().unwrap().contains("cannot be killed: injected"), "{of}: {observed:?}");
+        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
+        assert!(observed.power.error().unwrap().contains("cannot be killed: injected"), "{of}: {observed:?}");
         // A start supersedes the kill and waits for the old process.
         fixture.start(vm).await;
         advance(Duration::from_secs(3600)).await;
         assert_eq!(
-            (fixture.host.run_dirs(vm.0).len(), fixture.vm(vm).power.actual),
+            (fixture.host.run_dirs(vm.0).len(), fixture.vm(vm).power.actual()),
             (1, ActualState::Stopping),
             "{of}"
         );
         fixture.host.heal();
-        fixture.wait_until(vm, "ready", |vm| vm.power.run.guest_ready && vm.power.actual == ActualState::Running).await;
+        fixture.wait_until(vm, "ready", |vm| vm.power.is_guest_ready() && vm.power.is_running()).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.leftovers().len()), (1, 0), "{of}");
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
@@ -228,7 +228,7 @@ async fn a_pause_or_stop_continues_on_a_new_connection() {
         fixture.send(vm, verb).await.unwrap();
         advance(Duration::from_secs(1)).await;
         fixture.host.break_connections();
-        assert_eq!(fixture.wait_for_state(vm, goal).await.power.error, None);
+        assert_eq!(fixture.wait_for_state(vm, goal).await.power.error(), None);
         assert!(!fixture.host.calls().contains(&"kill".to_owned()));
         fixture.send(vm, VmVerb::Kill).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Stopped).await;
@@ -245,21 +245,21 @@ async fn failed_pause_is_retried_and_the_vm_survives() {
         let pause_fault = move |_: usize, name: &str| (name == "pause").then_some(fault);
         fixture.host.set_rule(pause_fault);
         fixture.send(vm, VmVerb::Pause).await.unwrap();
-        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
-        assert!(observed.power.error.as_deref().unwrap().contains("cannot be paused yet"), "{of}: {observed:?}");
+        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
+        assert!(observed.power.error().unwrap().contains("cannot be paused yet"), "{of}: {observed:?}");
         advance(Duration::from_secs(3600)).await;
-        assert_eq!(fixture.vm(vm).power.actual, ActualState::Running, "{of}");
+        assert_eq!(fixture.vm(vm).power.actual(), ActualState::Running, "{of}");
         // The pause may have taken effect, so the agent must resume the VM although it never reported it paused.
         fixture.send(vm, VmVerb::Resume).await.unwrap();
-        let observed = fixture.wait_until(vm, "free of errors", |vm| vm.power.error.is_none()).await;
-        assert_eq!(observed.power.actual, ActualState::Running, "{of}");
-        assert!(!fixture.host.is_paused(observed.power.run.pid.unwrap()), "{of}");
+        let observed = fixture.wait_until(vm, "free of errors", |vm| vm.power.error().is_none()).await;
+        assert_eq!(observed.power.actual(), ActualState::Running, "{of}");
+        assert!(!fixture.host.is_paused(observed.power.run().pid.unwrap()), "{of}");
         fixture.send(vm, VmVerb::Pause).await.unwrap();
-        fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
+        fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
         fixture.host.heal();
         let observed = fixture.wait_for_state(vm, ActualState::Paused).await;
         assert_eq!(
-            (observed.power.error.clone(), observed.power.generation, fixture.host.launches(vm.0)),
+            (observed.power.error(), observed.power.generation(), fixture.host.launches(vm.0)),
             (None, 1, 1),
             "{of}"
         );
@@ -309,12 +309,10 @@ async fn false_exit_report_never_starts_a_second_process() {
         advance(Duration::from_secs(60)).await;
         fixture.crash_agent().await;
         fixture.start_agent().await;
-        fixture
-            .wait_until(vm, "eventually running", |vm| vm.is_settled() && vm.power.actual == ActualState::Running)
-            .await;
+        fixture.wait_until(vm, "eventually running", |vm| vm.is_settled() && vm.power.is_running()).await;
         advance(Duration::from_secs(600)).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.leftovers().len()), (1, 0), "{victim}");
-        assert_eq!(fixture.vm(vm).power.actual, ActualState::Running, "{victim}");
+        assert_eq!(fixture.vm(vm).power.actual(), ActualState::Running, "{victim}");
         fixture.host.heal();
     }
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
@@ -338,9 +336,10 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
         assert!(fixture.leftovers().contains(&process), "{:?}", fixture.leftovers());
         for run in 0..3 {
             fixture.start(vm).await;
-            let observed =
-                fixture.wait_until(vm, "failed", |vm| vm.is_settled() && vm.power.actual == ActualState::Failed).await;
-            assert!(observed.power.error.as_deref().unwrap().contains("cannot be killed"), "{run}: {observed:?}");
+            let observed = fixture
+                .wait_until(vm, "failed", |vm| vm.is_settled() && vm.power.actual() == ActualState::Failed)
+                .await;
+            assert!(observed.power.error().unwrap().contains("cannot be killed"), "{run}: {observed:?}");
             assert!(fixture.leftovers().contains(&process), "{run}: {:?}", fixture.leftovers());
             // The leftover list survives an agent restart.
             fixture.stop_agent().await;
@@ -348,7 +347,7 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
         }
         fixture.send(vm, VmVerb::Delete).await.unwrap();
         advance(Duration::from_secs(600)).await;
-        assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Deleting, 1));
+        assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Deleting, 1));
         fixture.host.heal();
         fixture.wait_until_deleted(vm).await;
         fixture.assert_clean(vm, "at the end");
@@ -360,7 +359,7 @@ async fn cleanup_of_a_departed_vm_is_repeated_if_it_fails_at_startup() {
     let mut fixture = Fixture::new().await;
     let vm = fixture.new_vm(spec()).await;
     fixture.start(vm).await;
-    let generation = fixture.wait_for_state(vm, ActualState::Running).await.power.generation;
+    let generation = fixture.wait_for_state(vm, ActualState::Running).await.power.generation();
     fixture.crash_agent().await;
     // The cluster goes on without this agent, whose process of the VM still runs.
     for (verb, report) in [(VmVerb::Kill, VmReport::Ended), (VmVerb::Delete, VmReport::Removed)] {
@@ -389,10 +388,10 @@ async fn movable_vm_is_not_failed_while_its_process_may_run() {
         _ => None,
     });
     fixture.start(vm).await;
-    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
-    assert!(observed.power.error.as_deref().unwrap().contains("cannot be killed"), "{observed:?}");
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
+    assert!(observed.power.error().unwrap().contains("cannot be killed"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
     fixture.host.heal();
     fixture.wait_for_state(vm, ActualState::Failed).await;
     assert_eq!(fixture.host.run_dirs(vm.0).len(), 0);
@@ -410,17 +409,17 @@ async fn interrupted_start_is_not_stopped_while_its_process_may_run() {
     });
     fixture.start(vm).await;
     advance(Duration::from_secs(1)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
     fixture.send(vm, VmVerb::Kill).await.unwrap();
-    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
-    assert!(observed.power.error.as_deref().unwrap().contains("cannot be killed"), "{observed:?}");
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
+    assert!(observed.power.error().unwrap().contains("cannot be killed"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
     // The same holds after an agent restart.
     fixture.crash_agent().await;
     fixture.start_agent().await;
     advance(Duration::from_secs(600)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
     fixture.host.heal();
     fixture.wait_for_state(vm, ActualState::Stopped).await;
     assert_eq!(fixture.host.run_dirs(vm.0).len(), 0);
@@ -507,7 +506,7 @@ async fn vm_survives_slow_adoption() {
     });
     fixture.start_agent().await;
     advance(Duration::from_secs(600)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.launches(vm.0)), (ActualState::Running, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.launches(vm.0)), (ActualState::Running, 1));
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     fixture.wait_for_state(vm, ActualState::Stopped).await;
 }
@@ -525,12 +524,12 @@ async fn transient_record_read_error_does_not_kill_the_vm() {
     std::fs::create_dir(&record).unwrap();
     fixture.start_agent().await;
     advance(Duration::from_secs(120)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.launches(vm.0)), (ActualState::Running, 1));
-    assert!(fixture.vm(vm).power.error.as_ref().is_some_and(|error| error.contains("its record cannot be read")));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.launches(vm.0)), (ActualState::Running, 1));
+    assert!(fixture.vm(vm).power.error().is_some_and(|error| error.contains("its record cannot be read")));
     std::fs::remove_dir(&record).unwrap();
     std::fs::rename(&aside, &record).unwrap();
     advance(Duration::from_secs(120)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.launches(vm.0)), (ActualState::Running, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.launches(vm.0)), (ActualState::Running, 1));
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     fixture.wait_for_state(vm, ActualState::Stopped).await;
 }
@@ -543,12 +542,12 @@ async fn unreported_power_off_is_reported_after_agent_restart() {
     fixture.host.set_rule(|_, name| (name == "remove tap").then_some(Fault::Hang));
     simulate_exit(&fixture, vm, VmExit::PoweredOff);
     advance(Duration::from_secs(1)).await;
-    assert_eq!(fixture.vm(vm).power.actual, ActualState::Running, "not reported yet");
+    assert_eq!(fixture.vm(vm).power.actual(), ActualState::Running, "not reported yet");
     fixture.crash_agent().await;
     fixture.host.heal();
     fixture.start_agent().await;
     fixture.wait_for_state(vm, ActualState::Stopped).await;
-    assert_eq!((fixture.vm(vm).power.desired, fixture.host.launches(vm.0)), (DesiredState::Stopped, 1));
+    assert_eq!((fixture.vm(vm).power.desired(), fixture.host.launches(vm.0)), (DesiredState::Stopped, 1));
 }
 
 /// A VM's resources are not released while a process of it may exist.
@@ -560,21 +559,20 @@ async fn vm_is_not_released_before_its_process_exits() {
     // The VM can be neither adopted nor killed.
     fixture.host.set_rule(|_, name| matches!(name, "adopt" | "end process" | "kill").then_some(Fault::FailBefore));
     fixture.start_agent().await;
-    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error.is_some()).await;
-    assert!(observed.power.error.as_deref().unwrap().contains("cannot be adopted"), "{observed:?}");
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.power.error().is_some()).await;
+    assert!(observed.power.error().unwrap().contains("cannot be adopted"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!(
-        (fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()),
+        (fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()),
         (ActualState::Running, 1),
         "its guest is left alone"
     );
     fixture.send(vm, VmVerb::Kill).await.unwrap();
-    let kill_failed = |vm: &blixard::engine::state::Vm| {
-        vm.power.error.as_deref().is_some_and(|error| error.contains("cannot be killed"))
-    };
+    let kill_failed =
+        |vm: &blixard::engine::state::Vm| vm.power.error().is_some_and(|error| error.contains("cannot be killed"));
     fixture.wait_until(vm, "reporting a failed kill", kill_failed).await;
     advance(Duration::from_secs(600)).await;
-    assert_eq!((fixture.vm(vm).power.actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
+    assert_eq!((fixture.vm(vm).power.actual(), fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
     assert!(fixture.leftovers().contains(&format!("process of vm {vm}")));
     fixture.host.heal();
     fixture.wait_for_state(vm, ActualState::Stopped).await;
@@ -588,7 +586,7 @@ async fn vm_is_not_released_before_its_process_exits() {
 async fn deleting_an_unassigned_vm_sets_its_local_disk_aside() {
     let fixture = Fixture::new().await;
     let vm = fixture.new_vm(spec()).await;
-    assert_eq!(fixture.vm(vm).power.node, None);
+    assert_eq!(fixture.vm(vm).power.node(), None);
     let dir = fixture.dir.path().join("data/vms").join(vm.to_string());
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("disk.qcow2"), "what its guest has written").unwrap();

@@ -55,7 +55,7 @@ pub async fn run(world: Arc<World>, tree: Client) {
         let state = world.reference().state.clone();
         let registers = world.history().registers();
         // All callers choose the same VM.
-        let is_usable = |vm: &&Arc<Vm>| vm.disk_node().is_some() && vm.power.actual != ActualState::Deleting;
+        let is_usable = |vm: &&Arc<Vm>| vm.disk_node().is_some() && vm.power.actual() != ActualState::Deleting;
         if let Some(vm) = state.vms.iter().filter(is_usable).find(|vm| !registers.contains(&vm.id.0)) {
             call(&world, &tree, &state, vm).await;
         }
@@ -101,16 +101,16 @@ fn choose(world: &World, state: &State, vm: &Vm, key: &str) -> Option<(String, E
     let mut random = world.random();
     let snapshot = random.pick(&vm.volume.snapshots).map(|snapshot| snapshot.name.clone());
     let volume = random.pick(&Vec::from_iter(state.volumes.iter())).map(|volume| volume.name.clone());
-    let has_ended = |old: &Vm, new: &Vm| !new.power.is_active() || new.power.generation > old.power.generation;
+    let has_ended = |old: &Vm, new: &Vm| !new.power.is_active() || new.power.generation() > old.power.generation();
     let name = key.to_owned();
     match random.below(100) {
-        0..15 => verb("start", |_, new| new.power.actual == ActualState::Running),
+        0..15 => verb("start", |_, new| new.power.is_running()),
         15..18 => verb("stop grace=1s", has_ended),
         18..20 => verb("kill", has_ended),
         20..23 => {
-            verb("restart", |old, new| new.power.generation > old.power.generation && new.power.run.pid.is_some())
+            verb("restart", |old, new| new.power.generation() > old.power.generation() && new.power.run().pid.is_some())
         }
-        23..25 => verb("pause", |_, new| new.power.actual == ActualState::Paused),
+        23..25 => verb("pause", |_, new| new.power.actual() == ActualState::Paused),
         25..28 => verb("suspend", |_, new| new.power.has_suspended_memory()),
         choice @ 28..50 if vm.volume.snapshots.len() < 4 => {
             verb(format!("snapshot name={name} memory={}", if choice < 35 { "yes" } else { "no" }), move |_, new| {
@@ -130,7 +130,7 @@ fn choose(world: &World, state: &State, vm: &Vm, key: &str) -> Option<(String, E
         71..78 => {
             let name = volume?;
             verb(format!("attach volume={name}"), move |_, new| {
-                new.devices.plugs.iter().any(|plug| plug.name() == &*name && plug.phase == PlugPhase::Present)
+                new.devices.plugs().iter().any(|plug| plug.name() == &*name && plug.phase == PlugPhase::Present)
             })
         }
         78..83 => {

@@ -6,12 +6,12 @@ use blixard::engine::state::{ActualState, Vm};
 pub async fn act(client: &mut SimClient) {
     let world = client.world.clone();
     let node = world.name_of(world.random().index(world.nodes));
-    let is_running = |vm: &Vm| vm.power.actual == ActualState::Running;
+    let is_running = |vm: &Vm| vm.power.is_running();
     let choice = world.random().below(300);
     match choice {
         0..15 => client.create_vm().await,
         15..35 => send(client, "start", |vm| !is_running(vm)).await,
-        35..38 => send(client, "resume", |vm| vm.power.actual == ActualState::Paused).await,
+        35..38 => send(client, "resume", |vm| vm.power.actual() == ActualState::Paused).await,
         38..50 => send(client, "migrate", is_running).await,
         50..66 => send(client, &format!("migrate node={node}"), is_running).await,
         66..68 => send(client, "migrate bandwidth=1M", is_running).await,
@@ -28,7 +28,7 @@ pub async fn act(client: &mut SimClient) {
         118..120 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,
         120..121 => abandon_backup(client).await,
         121..122 => send(client, "await-share path=/app", |_| true).await,
-        122..124 => send(client, "forget-share path=/app", |vm| !vm.shares.awaited.is_empty()).await,
+        122..124 => send(client, "forget-share path=/app", |vm| !vm.shares.awaited().is_empty()).await,
         _ => {}
     }
 }

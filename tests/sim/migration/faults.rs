@@ -55,7 +55,7 @@ impl MigrationFaults {
         let vms: Vec<_> = world.reference().state.vms.iter().filter(|vm| !vm.operations.is_empty()).cloned().collect();
         for vm in vms {
             let Some(job) = vm.operations.disk_job().and_then(|job| vm.operations.get(job.kind())) else { continue };
-            let (Some(operation), Some(node), Some(disk)) = (job.id, vm.power.node, DiskCopy::of(&vm.disk())) else {
+            let (Some(operation), Some(node), Some(disk)) = (job.id, vm.power.node(), DiskCopy::of(&vm.disk())) else {
                 continue;
             };
             if !self.job_steps.insert((operation, job.is_irreversible)) || !world.random().percent(percent) {
@@ -85,7 +85,7 @@ fn pending(world: &World) -> BTreeMap<(VmId, u64), Parties> {
     };
     let reference = world.reference();
     let migrations =
-        reference.state.vms.iter().filter_map(|vm| Some((vm.id, vm.power.node?, vm.operations.migration()?)));
+        reference.state.vms.iter().filter_map(|vm| Some((vm.id, vm.power.node()?, vm.operations.migration()?)));
     migrations.map(|(vm, source, to)| ((vm, to.id), [party(vm, source), party(vm, to.target)])).collect()
 }
 

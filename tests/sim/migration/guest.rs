@@ -73,7 +73,7 @@ pub fn check_kill(world: &World, process: &VmProcess) {
 fn is_wanted(world: &World, process: &VmProcess) -> bool {
     let identity = (Some(id_of(process.host)), process.generation, process.migration_epoch);
     world.reference().state.vms.get(VmId(process.vm)).is_some_and(|vm| {
-        matches!(vm.power.actual, ActualState::Running | ActualState::Paused)
-            && (vm.power.node, vm.power.generation, vm.power.run.migration_epoch) == identity
+        matches!(vm.power.actual(), ActualState::Running | ActualState::Paused)
+            && (vm.power.node(), vm.power.generation(), vm.power.run().migration_epoch) == identity
     })
 }

@@ -72,15 +72,15 @@ impl MigrationCounts {
         else {
             return;
         };
-        if new.power.run.migration_epoch != migration.id {
+        if new.power.run().migration_epoch != migration.id {
             self.failed += 1;
             return;
         }
-        let source = old.power.node.and_then(|id| before.nodes.get(id)).map(|node| node.schedule);
+        let source = old.power.node().and_then(|id| before.nodes.get(id)).map(|node| node.schedule);
         self.completed += 1;
         self.local_disk += u64::from(new.has_local_disk());
-        self.shared_disk += u64::from(new.volume.shared_storage.is_some());
-        self.fenced += u64::from(new.power.run.fenced);
+        self.shared_disk += u64::from(new.volume.is_shared());
+        self.fenced += u64::from(new.power.run().fenced);
         self.drained += u64::from(matches!(source, Some(NodeScheduleState::Draining | NodeScheduleState::Leaving)));
     }
 

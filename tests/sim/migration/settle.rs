@@ -39,7 +39,7 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
         if !vm.operations.is_empty() {
             return Some(format!("vm {} is still busy: {:?}", vm.id, vm.operations));
         }
-        if state.calls.has_caller(vm.id) && vm.power.actual != ActualState::Waiting {
+        if state.calls.has_caller(vm.id) && vm.power.actual() != ActualState::Waiting {
             return Some(format!("a call still waits for vm {}", vm.id));
         }
         if !world.disks().is_current(&vm.disk()) {
@@ -50,17 +50,22 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
 }
 
 fn unsettled_on(simulation: &Simulation, vm: &Vm, host: usize) -> Option<String> {
-    let run_dir = simulation.nodes[host].dir.join(format!("vms/{}/{}", vm.id, vm.power.generation));
-    if vm.power.actual == ActualState::Running && vm.power.node != Some(id_of(host)) && run_dir.exists() {
+    let run_dir = simulation.nodes[host].dir.join(format!("vms/{}/{}", vm.id, vm.power.generation()));
+    if vm.power.is_running() && vm.power.node() != Some(id_of(host)) && run_dir.exists() {
         return Some(format!("the directory of vm {} remains on node {}", vm.id, host + 1));
     }
     let process = simulation.world.vms().of_vm(host, vm.id.0)?;
-    let is_settled = match vm.power.actual {
+    let is_settled = match vm.power.actual() {
         // A guest that is paused right after a migration has not been resumed yet.
         ActualState::Paused => !process.is_executing(),
         _ => process.is_executing() && process.stage() == Stage::Live,
     };
-    (!is_settled || vm.power.run.pid != Some(process.record.pid)).then(|| {
-        format!("{process} should be {} as pid {:?}: {:?}", vm.power.actual, vm.power.run.pid, *process.status.borrow())
+    (!is_settled || vm.power.run().pid != Some(process.record.pid)).then(|| {
+        format!(
+            "{process} should be {} as pid {:?}: {:?}",
+            vm.power.actual(),
+            vm.power.run().pid,
+            *process.status.borrow()
+        )
     })
 }

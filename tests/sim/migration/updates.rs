@@ -66,7 +66,7 @@ fn check(vm: &Vm) -> Option<Command> {
     let state = if vm.effective_spec().image == BROKEN { HealthState::Unhealthy } else { HealthState::Healthy };
     let report = VmReport::Health { state, reason: String::new() };
     let is_news = is_checked(vm) && vm.health() != Some(state);
-    is_news.then_some(Command::VmReport { vm: vm.id, generation: vm.power.generation, report })
+    is_news.then_some(Command::VmReport { vm: vm.id, generation: vm.power.generation(), report })
 }
 
 async fn act(world: &World, state: &State, tree: &Client) {

@@ -2,15 +2,14 @@
 
 use super::client::{send, send_for_snapshot};
 use crate::clients::SimClient;
-use blixard::engine::state::{ActualState, NamedVolume, Vm};
+use blixard::engine::state::{NamedVolume, Vm};
 use std::time::Duration;
 
 const VOLUME_NAMES: u64 = 6;
 const VMS_MAX: usize = 20;
 
 pub async fn act(client: &SimClient) {
-    let can_save =
-        |vm: &Vm| vm.power.actual == ActualState::Running && !vm.spec.is_diskless() && vm.volume.snapshots.len() < 3;
+    let can_save = |vm: &Vm| vm.power.is_running() && !vm.spec.is_diskless() && vm.volume.snapshots.len() < 3;
     let choice = client.world.random().below(150);
     match choice {
         0..8 => create(client).await,
@@ -26,7 +25,9 @@ pub async fn act(client: &SimClient) {
         72..75 => back_up(client).await,
         75..76 => drop(client.tree.write("backups/nightly/ctl", "delete").await),
         76..78 => cancel(client).await,
-        78..79 => send(client, "delete volumes=yes", |vm| !vm.power.is_active() && !vm.devices.plugs.is_empty()).await,
+        78..79 => {
+            send(client, "delete volumes=yes", |vm| !vm.power.is_active() && !vm.devices.plugs().is_empty()).await
+        }
         79..86 => send(client, "set idle=10s", can_save).await,
         86..89 => send(client, "set idle=10s reserve=no", can_save).await,
         89..100 => wake(client).await,
@@ -56,7 +57,7 @@ async fn create(client: &SimClient) {
 
 pub async fn attach(client: &SimClient) {
     let Some(volume) = volume(client, |volume| volume.vm.is_none()) else { return };
-    send(client, &format!("attach volume={}", volume.name), |vm| vm.devices.plugs.len() < 2).await;
+    send(client, &format!("attach volume={}", volume.name), |vm| vm.devices.plugs().len() < 2).await;
 }
 
 /// A simulated guest has no agent that could say whether the volume is in use.

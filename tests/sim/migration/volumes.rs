@@ -52,7 +52,7 @@ pub fn save_memory(world: &World, process: &VmProcess, to: OwnedFd) -> io::Resul
 pub fn load_memory(world: &World, process: &VmProcess, from: Box<dyn std::io::Read + Send>) -> io::Result<()> {
     let memory: Memory = serde_json::from_reader(from)?;
     let vm = world.reference().state.vms.get(VmId(process.vm)).cloned();
-    let resume = vm.filter(|vm| vm.power.generation == process.generation).and_then(|vm| vm.power.resume.clone());
+    let resume = vm.filter(|vm| vm.power.generation() == process.generation).and_then(|vm| vm.power.resume().cloned());
     if resume.is_some_and(|resume| resume.cause != ResumeCause::Suspend) {
         world.vms().guests.rewind(process.vm, memory);
     }

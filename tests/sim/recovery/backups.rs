@@ -163,7 +163,7 @@ async fn run_once(world: &World, host: usize, engine: &Engine, name: &str) -> Re
 
 /// Reads all disks at once, as a snapshot would. Returns None if the VM cannot be saved now.
 fn take(world: &World, state: &State, vm: &Vm, plan: &str, host: usize) -> Option<Backup> {
-    let node = state.nodes.get(vm.power.node?)?;
+    let node = state.nodes.get(vm.power.node()?)?;
     if vm.spec.is_diskless()
         || !node.is_live()
         || !answers(world, host, node.id.0 as usize - 1)

@@ -16,11 +16,11 @@ const VOLUME_NAMES: u64 = 8;
 pub async fn act(client: &mut SimClient) {
     let world = client.world.clone();
     let node = world.name_of(world.random().index(world.nodes));
-    let is_running = |vm: &Vm| vm.power.actual == ActualState::Running;
+    let is_running = |vm: &Vm| vm.power.is_running();
     let choice = world.random().below(1_000);
     match choice {
         0..200 => create_vm(client).await,
-        200..400 => send(client, "start", |vm| vm.power.actual == ActualState::Defined).await,
+        200..400 => send(client, "start", |vm| vm.power.actual() == ActualState::Defined).await,
         400..410 => send(client, "start", |vm| !vm.power.is_active()).await,
         410..470 => create_volume(client).await,
         470..520 => attach(client).await,
@@ -134,10 +134,10 @@ async fn migrate_back(client: &SimClient) {
     let state = client.world.reference().state.clone();
     let mut candidates = Vec::new();
     for vm in state.vms.iter() {
-        let Some(former) = vm.recovery.record.as_ref().and_then(|record| state.nodes.get(record.node)) else {
+        let Some(former) = vm.recovery.record().and_then(|record| state.nodes.get(record.node)) else {
             continue;
         };
-        if former.is_live() && vm.power.node != Some(former.id) {
+        if former.is_live() && !vm.power.is_on(former.id) {
             candidates.push((vm.id, &former.name));
         }
     }

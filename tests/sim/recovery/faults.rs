@@ -144,9 +144,9 @@ fn steps(world: &World, state: &State) -> Vec<(Step, Parties)> {
 
 fn step_of(world: &World, state: &State, vm: &Vm) -> Option<(Step, Parties)> {
     let Some(recovery) = vm.operations.recovery() else {
-        let record = vm.recovery.record.as_ref()?;
+        let record = vm.recovery.record()?;
         let Outcome::Done { at_ms, .. } = record.outcome else { return None };
-        let parties = Parties { vm: vm.id, lost: host(record.node), acting: host(vm.power.node?) };
+        let parties = Parties { vm: vm.id, lost: host(record.node), acting: host(vm.power.node()?) };
         return Some((Step::Committed { vm: vm.id, at_ms }, parties));
     };
     let parties = Parties { vm: vm.id, lost: host(recovery.from), acting: host(recovery.target) };

@@ -16,7 +16,7 @@ fn a_drain_migrates_four_vms_at_a_time_and_restarts_none() {
         assert_eq!(outgoing(&cluster), Vec::from_iter((vm..=6).take(4)));
         target_reports(&mut cluster, vm, RECEIVED);
     }
-    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual, vm.power.generation) == (ActualState::Running, 1)));
+    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual(), vm.power.generation()) == (ActualState::Running, 1)));
     assert_eq!(cluster.state.nodes.get(NodeId(BETA)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
@@ -36,7 +36,7 @@ fn an_undrain_returns_the_drained_vms_four_at_a_time_and_restarts_none() {
     let beta = cluster.state.nodes.get(NodeId(BETA)).unwrap();
     assert!(!beta.is_taking_vms_back());
     assert_eq!(Vec::from_iter(cluster.state.drained_vms(beta).iter().map(|vm| vm.id.0)), [2]);
-    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual, vm.power.generation) == (ActualState::Running, 1)));
+    assert!(cluster.state.vms.iter().all(|vm| (vm.power.actual(), vm.power.generation()) == (ActualState::Running, 1)));
     assert_eq!(blixard::engine::state::State::decode(&cluster.state.encode()).unwrap(), cluster.state);
 }
 
@@ -49,7 +49,7 @@ fn a_vm_is_stopped_after_three_failures() {
         assert_eq!(cluster.expect_vm(vm).operations.migration_target(), Some(NodeId(target)));
         target_reports(&mut cluster, vm, failure());
     }
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Stopping);
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_vm_is_stopped_if_no_node_has_its_hardware() {
         set_platform(&mut cluster, node, Platform { cpu_models: Vec::new(), ..platform() });
     }
     tell_node(&mut cluster, BETA, NodeVerb::Drain);
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Stopping);
 }
 
 #[test]

@@ -36,10 +36,10 @@ fn the_switch_over_moves_the_vm_its_disk_and_its_allocation() {
     target_reports(&mut cluster, 1, RECEIVED);
     let vm = cluster.expect_vm(1);
     assert_eq!(
-        (vm.power.node, vm.power.run.pid, vm.power.generation, vm.is_settled()),
+        (vm.power.node(), vm.power.run().pid, vm.power.generation(), vm.is_settled()),
         (Some(NodeId(GAMMA)), Some(77), 1, true)
     );
-    assert_eq!((vm.power.run.migration_epoch, vm.volume.id.copy, vm.volume.snapshots.len()), (id, id, 1));
+    assert_eq!((vm.power.run().migration_epoch, vm.volume.id().copy, vm.volume.snapshots.len()), (id, id, 1));
     assert_eq!([BETA, GAMMA].map(|node| allocated(&cluster, node)), [(0, 0), needed]);
     assert_eq!(report_from(&mut cluster, BETA, 1, id, failure()).unwrap(), [Reply::Unchanged]);
     let exit = Command::VmReport { vm: VmId(1), generation: 1, report: VmReport::Ended };
@@ -68,12 +68,12 @@ fn every_other_end_has_an_event_and_excludes_the_switch_over() {
             let _ignored = report_from(&mut cluster, GAMMA, 1, id, RECEIVED);
             let vm = cluster.expect_vm(1);
             assert_eq!(
-                (vm.power.node, vm.operations.migration(), allocated(&cluster, GAMMA)),
+                (vm.power.node(), vm.operations.migration(), allocated(&cluster, GAMMA)),
                 (Some(NodeId(BETA)), None, (0, 0)),
                 "{index}"
             );
             let events = cluster.events.iter().filter(|event| matches!(event.kind, EventKind::MigrationFailed(_)));
-            assert_eq!((events.count(), vm.operations.last.migration_error.is_some()), (1, true), "{index}");
+            assert_eq!((events.count(), vm.operations.last_outcomes().migration_error.is_some()), (1, true), "{index}");
         }
     }
 }
@@ -87,7 +87,10 @@ fn only_the_target_of_the_current_migration_switches_over() {
     cluster.verb(1, VmVerb::MigrateCancel).unwrap();
     cluster.verb(1, migrate("gamma")).unwrap();
     assert_eq!(report_from(&mut cluster, GAMMA, 1, first, RECEIVED).unwrap(), [Reply::Unchanged]);
-    assert_eq!((node_of(&cluster, 1), &cluster.expect_vm(1).operations.last.migration_error), (Some(BETA), &None));
+    assert_eq!(
+        (node_of(&cluster, 1), &cluster.expect_vm(1).operations.last_outcomes().migration_error),
+        (Some(BETA), &None)
+    );
 }
 
 #[test]

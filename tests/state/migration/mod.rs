@@ -88,7 +88,7 @@ pub fn failure() -> MigrationReport {
 }
 
 pub fn report_from(cluster: &mut Cluster, node: u64, vm: u64, id: u64, report: MigrationReport) -> Outcome {
-    let (generation, report) = (cluster.expect_vm(vm).power.generation, VmReport::Migration { id, report });
+    let (generation, report) = (cluster.expect_vm(vm).power.generation(), VmReport::Migration { id, report });
     submit_from(cluster, node, Command::VmReport { vm: VmId(vm), generation, report })
 }
 

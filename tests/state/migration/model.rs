@@ -152,7 +152,7 @@ fn agent_step(cluster: &mut Cluster, id: u64) {
     if let Some(operation) = reversible.and_then(|held| held.id) {
         return report_from_disk(cluster, id, VmReport::Irreversible { operation });
     }
-    let report = match (vm.power.actual, vm.operations.disk_job(), vm.operations.disk_move()) {
+    let report = match (vm.power.actual(), vm.operations.disk_job(), vm.operations.disk_move()) {
         _ if vm.operations.migration().is_some() => return target_reports(cluster, id, RECEIVED),
         _ if vm.operations.is_disk_being_written() => {
             return report_from_disk(cluster, id, VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Done)));
@@ -204,7 +204,7 @@ fn undo(cluster: &mut Cluster, vm: u64, is_oldest: bool) {
     let Some(oldest) = cluster.state.kept_volumes(cluster.expect_vm(vm)).next() else { return };
     let kept = is_oldest.then(|| oldest.name.to_string());
     drop(cluster.verb(vm, VmVerb::Kill));
-    if cluster.expect_vm(vm).power.actual == ActualState::Stopping {
+    if cluster.expect_vm(vm).power.actual() == ActualState::Stopping {
         node_report(cluster, vm, VmReport::Ended).unwrap();
     }
     drop(cluster.verb(vm, VmVerb::UndoRecovery { kept }));
@@ -229,7 +229,7 @@ fn apply_step(cluster: &mut Cluster, step: Step) {
     let state = cluster.state.clone();
     let exists = |node| state.nodes.get(NodeId(node)).is_some();
     let has_agent =
-        |vm| state.vms.get(VmId(vm)).and_then(|vm| state.nodes.get(vm.power.node?)).is_some_and(|at| at.is_live());
+        |vm| state.vms.get(VmId(vm)).and_then(|vm| state.nodes.get(vm.power.node()?)).is_some_and(|at| at.is_live());
     match step {
         Step::Verb(vm, verb) => drop(cluster.verb(vm, verb)),
         Step::Agent(vm) => {
@@ -291,18 +291,18 @@ fn check_step(before: &State, step: &Step, after: &State) {
             }
             _ => false,
         });
-        if new.power.is_active() && new.power.generation == old.power.generation {
-            let expected =
-                switched.map_or((old.power.node, old.power.run.migration_epoch), |done| (Some(done.target), done.id));
-            assert_eq!((new.power.node, new.power.run.migration_epoch), expected, "vm {}", new.id);
+        if new.power.is_active() && new.power.generation() == old.power.generation() {
+            let expected = switched
+                .map_or((old.power.node(), old.power.run().migration_epoch), |done| (Some(done.target), done.id));
+            assert_eq!((new.power.node(), new.power.run().migration_epoch), expected, "vm {}", new.id);
         }
         check_recovery(before, step, after, old, new);
         if old.disk_node().is_none() {
             continue;
         }
-        assert_eq!(new.volume.shared_storage, old.volume.shared_storage);
+        assert_eq!(new.volume.shared_storage(), old.volume.shared_storage());
         assert!(
-            new.volume.shared_storage.is_none() || (new.power.node.is_some() && new.volume.id == old.volume.id),
+            new.volume.shared_storage().is_none() || (new.power.node().is_some() && new.volume.id() == old.volume.id()),
             "{new:?}"
         );
     }
@@ -314,15 +314,14 @@ fn check_step(before: &State, step: &Step, after: &State) {
 /// Only an admin's statement or a reboot takes a VM that may be running from a lost node. Its old disk is always kept.
 fn check_recovery(before: &State, step: &Step, after: &State, old: &Vm, new: &Vm) {
     let begins = old.operations.recovery().is_none() && new.operations.recovery().is_some();
-    let is_restored =
-        old.operations.recovery().is_some() && new.recovery.record.as_ref().is_some_and(|own| own.is_done());
-    if before.is_on_lost_node(old) && (begins || new.power.node != old.power.node && !is_restored) {
+    let is_restored = old.operations.recovery().is_some() && new.recovery.record().is_some_and(|own| own.is_done());
+    if before.is_on_lost_node(old) && (begins || new.power.node() != old.power.node() && !is_restored) {
         let is_stated = matches!(step, Step::Recover { host_is_off: true, .. } | Step::Node(_, NodeVerb::Forget));
         let has_rebooted = matches!(step, Step::Up(..));
         assert!(is_stated || has_rebooted, "vm {} leaves its node at {step:?}", old.id);
     }
     let kept = Vec::from_iter(after.kept_volumes(new).filter(|volume| before.volumes.get(volume.id).is_none()));
-    let is_undone = matches!(step, Step::Undo { .. }) && new.volume.id != old.volume.id && !old.volume.is_missing();
+    let is_undone = matches!(step, Step::Undo { .. }) && new.volume.id() != old.volume.id() && !old.volume.is_missing();
     let expected = (is_restored || is_undone).then_some((old.disk_node(), true));
     assert_eq!(kept.first().map(|volume| (volume.node, volume.is_protected)), expected, "vm {}", old.id);
 }
@@ -338,11 +337,11 @@ fn check_settles(cluster: &mut Cluster) {
     }
     let state = &cluster.state;
     for vm in state.vms.iter() {
-        let waits = vm.power.actual == ActualState::Waiting && !state.explain_vm(vm).contains("is eligible");
+        let waits = vm.power.actual() == ActualState::Waiting && !state.explain_vm(vm).contains("is eligible");
         assert!((vm.is_settled() || waits) && vm.operations.is_empty(), "{vm:?}");
     }
     for node in state.nodes.iter().filter(|node| node.schedule == NodeScheduleState::Draining) {
-        let has_waiting_vm = state.vms.on_node(node.id).any(|vm| vm.power.actual == ActualState::Waiting);
+        let has_waiting_vm = state.vms.on_node(node.id).any(|vm| vm.power.actual() == ActualState::Waiting);
         assert!(has_waiting_vm || !state.drain_blockers(node).is_empty(), "the drain of {} has stalled", node.name);
     }
 }

@@ -17,8 +17,8 @@ fn running(ha: HaPolicy) -> Cluster {
 #[track_caller]
 fn assert_taken_over(cluster: &Cluster, before: &Cluster, state: ActualState) {
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.power.node, vm.power.actual, vm.operations.disk_move()), (Some(NodeId(GAMMA)), state, None));
-    assert_eq!((vm.volume.id, allocated(cluster, GAMMA).1), (before.expect_vm(1).volume.id, 0));
+    assert_eq!((vm.power.node(), vm.power.actual(), vm.operations.disk_move()), (Some(NodeId(GAMMA)), state, None));
+    assert_eq!((vm.volume.id(), allocated(cluster, GAMMA).1), (before.expect_vm(1).volume.id(), 0));
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn a_restore_fills_a_missing_disk_and_replaces_only_an_unprotected_one() {
     write_disk(&mut cluster, 1);
     tell(&mut cluster, restore, OperationVerb::Finish).unwrap();
     let volume = &cluster.expect_vm(1).volume;
-    assert_eq!((&volume.contents, volume.snapshots.len()), (&Contents::Present, 0));
+    assert_eq!((volume.contents(), volume.snapshots.len()), (&Contents::Present, 0));
 
     assert_eq!(restore_disk(&mut cluster, "root", true), Err(Code::Busy));
     assert_refused(&mut cluster, 1, VmVerb::Delete, Code::Busy, "protect=no");
@@ -103,7 +103,7 @@ fn a_new_vm_keeps_the_instance_id_and_for_an_admin_the_owner() {
         write_disk(&mut cluster, 1);
         let mut abandoned = cluster.clone();
         tell(&mut abandoned, restore, OperationVerb::Abandon).unwrap();
-        assert_eq!(abandoned.expect_vm(1).power.actual, ActualState::Deleting);
+        assert_eq!(abandoned.expect_vm(1).power.actual(), ActualState::Deleting);
 
         tell(&mut cluster, restore, OperationVerb::Finish).unwrap();
         let vm = cluster.state.vms.named("web").unwrap();
@@ -130,7 +130,7 @@ fn a_reboot_does_not_start_a_restored_vm() {
     let restore = restore_disk(&mut cluster, "root", false).unwrap();
     write_disk(&mut cluster, 1);
     tell(&mut cluster, restore, OperationVerb::Finish).unwrap();
-    let node = cluster.expect_vm(1).power.node.unwrap().0;
+    let node = cluster.expect_vm(1).power.node().unwrap().0;
     submit_from(&mut cluster, node, node_up("boot-2")).unwrap();
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Failed);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Failed);
 }

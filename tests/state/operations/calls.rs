@@ -81,7 +81,7 @@ fn settings_that_fail_twice_with_the_same_text_fail_both_callers() {
     let mut cluster = running();
     for (error, expected) in [(Some("refused"), "EIO"), (Some("refused"), "EIO"), (None, "done")] {
         let id = call(&mut cluster, set(SpecChanges { iops: Some(500), ..SpecChanges::default() }));
-        let change = DeviceChange::Settings { round: cluster.expect_vm(1).power.run.device_round.unwrap() };
+        let change = DeviceChange::Settings { round: cluster.expect_vm(1).power.run().device_round.unwrap() };
         node_report(&mut cluster, 1, VmReport::Device { change, error: error.map(str::to_owned) }).unwrap();
         assert_eq!(answer(&cluster, id), expected);
     }
@@ -92,7 +92,7 @@ fn changes_of_devices_in_one_operation_have_their_own_outcomes() {
     let mut cluster = forkable();
     let limits = set(SpecChanges { iops: Some(500), ..SpecChanges::default() });
     let calls = [detach("a"), limits, detach("a")].map(|verb| call(&mut cluster, verb));
-    let change = cluster.expect_vm(1).devices.plugs[0].pending_change().unwrap();
+    let change = cluster.expect_vm(1).devices.plugs()[0].pending_change().unwrap();
     node_report(&mut cluster, 1, VmReport::Device { change, error: Some("it is mounted".to_owned()) }).unwrap();
     settle(&mut cluster);
     assert_eq!(calls.map(|id| answer(&cluster, id)), ["EIO", "done", "EIO"]);
@@ -136,7 +136,7 @@ fn a_key_leads_to_the_same_work_also_after_a_lost_node() {
     expire_lease(&mut cluster, BETA);
     assert_eq!(calls.map(|id| answer(&cluster, id)), ["unknown"; 2]);
     settle(&mut cluster);
-    assert_eq!((calls.map(|id| answer(&cluster, id)), cluster.expect_vm(1).power.generation), (["done"; 2], 2));
+    assert_eq!((calls.map(|id| answer(&cluster, id)), cluster.expect_vm(1).power.generation()), (["done"; 2], 2));
 }
 
 #[test]
@@ -164,7 +164,10 @@ fn a_scheduled_snapshot_waits_for_a_move() {
     for report in [MoveReport::Copied { uses_image: false }, MoveReport::Cleaned] {
         node_report(&mut cluster, 1, VmReport::StorageMove { copy, report }).unwrap();
     }
-    assert_eq!((answer(&cluster, id), &cluster.expect_vm(1).operations.last.disk_job_error), ("done", &None));
+    assert_eq!(
+        (answer(&cluster, id), &cluster.expect_vm(1).operations.last_outcomes().disk_job_error),
+        ("done", &None)
+    );
     node_report(&mut cluster, 1, due).unwrap();
     assert_eq!(cluster.expect_vm(1).volume.snapshots.len(), 1);
     finish_job(&mut cluster);
@@ -220,7 +223,7 @@ fn only_a_verb_that_needs_the_guest_wakes_it() {
 
     let id = call(&mut cluster, detach("a"));
     settle(&mut cluster);
-    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).devices.plugs.len()), ("done", 0));
+    assert_eq!((answer(&cluster, id), cluster.expect_vm(1).devices.plugs().len()), ("done", 0));
     assert_eq!([cluster.expect_vm(1).effective_spec().memory_bytes, allocated(&cluster, BETA).0], [memory; 2]);
     assert!(run(&mut cluster, 1, VmVerb::Restart));
     assert_eq!(allocated(&cluster, BETA).0, 2 * memory);
@@ -233,7 +236,7 @@ fn a_forced_deletion_lets_a_sleeper_flush_its_volume() {
     (0..4).for_each(|_| step(&mut cluster));
     let vm = cluster.expect_vm(1);
     assert_eq!(
-        (vm.power.actual, vm.power.run.guest_ready, vm.power.run.stop_grace_ms),
+        (vm.power.actual(), vm.power.is_guest_ready(), vm.power.run().stop_grace_ms),
         (ActualState::Stopping, true, 10_000)
     );
     assert_refused(&mut cluster, 1, VmVerb::Start, Code::Busy, "deleted");

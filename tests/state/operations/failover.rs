@@ -19,7 +19,7 @@ fn fenced() -> Cluster {
 
 #[track_caller]
 fn assert_starts_on(cluster: &Cluster, node: u64) {
-    assert_eq!((cluster.expect_vm(1).power.actual, node_of(cluster, 1)), (ActualState::Starting, Some(node)));
+    assert_eq!((cluster.expect_vm(1).power.actual(), node_of(cluster, 1)), (ActualState::Starting, Some(node)));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn failover_avoids_an_unfit_node_and_tries_each_node_once() {
         assert_starts_on(&cluster, node);
         node_report(&mut cluster, 1, crate::transitions::failed(false)).unwrap();
     }
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Failed);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Failed);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn a_drain_leaves_a_paused_vm_and_migrates_it_once_it_runs() {
     cluster.verb(1, VmVerb::Resume).unwrap();
     node_report(&mut cluster, 1, VmReport::Resumed).unwrap();
     assert_eq!(
-        (cluster.expect_vm(1).operations.migration_target(), cluster.expect_vm(1).power.generation),
+        (cluster.expect_vm(1).operations.migration_target(), cluster.expect_vm(1).power.generation()),
         (Some(NodeId(GAMMA)), 1)
     );
 }

@@ -78,7 +78,7 @@ fn warnings_of(cluster: &mut Cluster, command: Command) -> String {
 }
 
 fn change_device(cluster: &mut Cluster, vm: u64, error: Option<&str>) {
-    if let Some(change) = cluster.expect_vm(vm).devices.plugs.iter().find_map(|plug| plug.pending_change()) {
+    if let Some(change) = cluster.expect_vm(vm).devices.plugs().iter().find_map(|plug| plug.pending_change()) {
         node_report(cluster, vm, VmReport::Device { change, error: error.map(str::to_owned) }).unwrap();
     }
 }
@@ -230,7 +230,7 @@ fn a_device_passes_on_only_once_its_guest_has_released_it() {
     assert_refused(&mut cluster, 2, setting("hostdev+=a"), Code::Busy, "still being removed");
     change_device(&mut cluster, 2, Some("the guest has not released it"));
     assert_eq!(cluster.expect_vm(2).spec.hostdevs, ["a"]);
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Waiting);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Waiting);
     assert!(run(&mut cluster, 2, setting("hostdev-=a")));
     assert_eq!(cluster.state.hostdev_holder("a", NodeId(GAMMA)), Some(VmId(1)));
 
@@ -395,7 +395,7 @@ fn a_drain_restarts_it_only_where_its_device_is() {
     let mut cluster = holding();
     let warning = warnings_of(&mut cluster, node_verb(BETA, NodeVerb::Drain));
     assert!(warning.contains("it stays on beta") && warning.contains("gamma has no device"), "{warning}");
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Running);
     kill(&mut cluster, 1);
     assert_eq!(node_of(&cluster, 1), Some(BETA), "a stopped VM stays with its device too");
 

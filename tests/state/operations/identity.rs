@@ -63,5 +63,5 @@ fn a_guest_with_qemu_ga_is_ready_as_soon_as_it_resumes() {
         }
     }
     let vm = cluster.expect_vm(1);
-    assert!(vm.power.generation == 2 && vm.power.run.has_qemu_ga && vm.is_ready());
+    assert!(vm.power.generation() == 2 && vm.power.run().has_qemu_ga && vm.is_ready());
 }

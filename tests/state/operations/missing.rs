@@ -20,7 +20,7 @@ pub(super) fn start(cluster: &mut Cluster, [gamma, delta]: [Option<FoundVolume>;
     let round = cluster.expect_vm(1).volume.search().unwrap().round;
     cluster.report(1, VmReport::VolumeSearched { round, found: None }).unwrap();
     for (node, found) in [(GAMMA, gamma), (DELTA, delta)] {
-        assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Waiting);
+        assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Waiting);
         let report = VmReport::VolumeSearched { round, found };
         submit_from(cluster, node, Command::VmReport { vm: VmId(1), generation: 0, report }).unwrap();
     }
@@ -34,21 +34,19 @@ fn a_start_without_the_disk_is_refused_until_the_disk_is_given_up() {
     start(&mut cluster, [None, None]);
     let vm = cluster.expect_vm(1);
     assert!(
-        vm.power.actual == ActualState::Failed
-            && vm.is_settled()
-            && vm.power.error.as_ref().unwrap().contains("blank-disk")
+        vm.power.actual() == ActualState::Failed && vm.is_settled() && vm.power.error().unwrap().contains("blank-disk")
     );
     assert_eq!(back_up(&mut cluster), Err(Code::Invalid));
 
     cluster.verb(1, VmVerb::BlankDisk).unwrap();
     cluster.verb(1, VmVerb::Start).unwrap();
     let blank = cluster.expect_vm(1).clone();
-    assert_eq!(blank.power.actual, ActualState::Starting);
+    assert_eq!(blank.power.actual(), ActualState::Starting);
     kill(&mut cluster, 1);
     cluster.verb(1, VmVerb::Delete).unwrap();
     node_report(&mut cluster, 1, VmReport::Removed).unwrap();
     let was_deleted = |disk| cluster.state.deleted_volumes.contains(blank.identity(), disk);
-    assert!(was_deleted(blank.volume.id) && !was_deleted(DiskId::default()), "the lost disk may still turn up");
+    assert!(was_deleted(blank.volume.id()) && !was_deleted(DiskId::default()), "the lost disk may still turn up");
 }
 
 #[test]
@@ -62,7 +60,7 @@ fn the_vm_starts_at_the_newest_copy_with_the_snapshots_of_its_files() {
     start(&mut cluster, [Some(found(DiskId::default(), &[])), Some(found(newer, &[kept, 9_000]))]);
     let vm = cluster.expect_vm(1);
     assert_eq!(
-        (vm.power.node, vm.power.actual, vm.volume.found_as),
+        (vm.power.node(), vm.power.actual(), vm.disk().found_as),
         (Some(NodeId(DELTA)), ActualState::Starting, Some(newer))
     );
     take(&mut cluster);
@@ -79,5 +77,5 @@ fn a_copy_that_a_migration_has_outdated_is_not_adopted() {
     }
     lose_disk(&mut cluster);
     start(&mut cluster, [Some(found(DiskId::default(), &[])), None]);
-    assert!(cluster.expect_vm(1).power.error.as_ref().unwrap().contains("node 'gamma' has only an older copy"));
+    assert!(cluster.expect_vm(1).power.error().unwrap().contains("node 'gamma' has only an older copy"));
 }

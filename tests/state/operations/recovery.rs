@@ -70,14 +70,14 @@ pub(super) fn target_of(cluster: &Cluster, vm: u64) -> Option<u64> {
 
 #[track_caller]
 pub(super) fn assert_failed(cluster: &Cluster, vm: u64, hint: &str) {
-    let outcome = &cluster.expect_vm(vm).recovery.record.as_ref().unwrap().outcome;
+    let outcome = &cluster.expect_vm(vm).recovery.record().unwrap().outcome;
     assert!(matches!(outcome, Outcome::Failed(reason) if reason.contains(hint)), "{outcome:?}");
     assert_eq!(target_of(cluster, vm), None);
 }
 
 #[track_caller]
 pub(super) fn assert_is(cluster: &Cluster, vm: u64, state: ActualState, node: u64) {
-    assert_eq!((cluster.expect_vm(vm).power.actual, node_of(cluster, vm)), (state, Some(node)));
+    assert_eq!((cluster.expect_vm(vm).power.actual(), node_of(cluster, vm)), (state, Some(node)));
 }
 
 pub(super) fn kept_names(cluster: &Cluster) -> Vec<String> {
@@ -184,7 +184,7 @@ fn the_vm_and_its_volumes_keep_their_identity_and_lose_their_snapshots() {
     assert_eq!((new.identity(), &new.name, new.ip, new.mac()), (old.identity(), &old.name, old.ip, old.mac()));
     assert_eq!((data.id, data.identity(), data.vm), (old_data.id, old_data.identity(), Some(VmId(1))));
     assert!(data.is_ready_on(NodeId(GAMMA)) && data.layers.is_empty() && new.volume.snapshots.is_empty());
-    assert!(new.power.generation > old.power.generation && new.operations.disk_move().is_none());
+    assert!(new.power.generation() > old.power.generation() && new.operations.disk_move().is_none());
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn a_stopped_or_suspended_vm_stays_stopped_and_a_sleeping_one_boots() {
         recover(&mut cluster, RecoveryRequest::default()).unwrap();
         restore(&mut cluster, 1);
         assert_is(&cluster, 1, state, GAMMA);
-        assert!(cluster.expect_vm(1).power.resume.is_none() && !cluster.expect_vm(1).power.has_suspended_memory());
+        assert!(cluster.expect_vm(1).power.resume().is_none() && !cluster.expect_vm(1).power.has_suspended_memory());
         assert_eq!(allocated(&cluster, GAMMA).0 > 0, state == ActualState::Starting);
         assert_eq!(allocated(&cluster, BETA).0, 0);
     }
@@ -362,21 +362,21 @@ fn a_vm_without_local_data_starts_elsewhere_at_once() {
     share_storage(&mut cluster);
     let diskless = run_on_beta(&mut cluster, spec());
     let shared = run_on_beta(&mut cluster, with_disk());
-    let disk = cluster.expect_vm(shared).volume.id;
+    let disk = cluster.expect_vm(shared).volume.id();
     expire_lease(&mut cluster, BETA);
     assert_eq!(recover(&mut cluster, RecoveryRequest::default()).unwrap_err().code, Code::Busy);
     recover_all(&mut cluster);
-    assert_eq!(cluster.expect_vm(diskless).power.actual, ActualState::Starting);
+    assert_eq!(cluster.expect_vm(diskless).power.actual(), ActualState::Starting);
     assert_ne!(node_of(&cluster, diskless), Some(BETA));
     assert_is(&cluster, shared, ActualState::Starting, GAMMA);
-    assert_eq!((cluster.expect_vm(shared).volume.id, cluster.state.volumes.iter().len()), (disk, 0));
+    assert_eq!((cluster.expect_vm(shared).volume.id(), cluster.state.volumes.iter().len()), (disk, 0));
 }
 
 #[test]
 fn a_cancel_or_the_return_of_the_node_leaves_the_vm_with_its_newer_data() {
     let mut recovering = with_data();
-    let disks = |cluster: &Cluster| (cluster.expect_vm(1).volume.id, volume(cluster, "data").copy);
-    let (before, generation) = (disks(&recovering), recovering.expect_vm(1).power.generation);
+    let disks = |cluster: &Cluster| (cluster.expect_vm(1).volume.id(), volume(cluster, "data").copy);
+    let (before, generation) = (disks(&recovering), recovering.expect_vm(1).power.generation());
     lose_and_recover(&mut recovering);
     let backup = backup_of(&recovering, 1);
     report(&mut recovering, 1, RecoveryReport::Chosen(backup));
@@ -385,13 +385,13 @@ fn a_cancel_or_the_return_of_the_node_leaves_the_vm_with_its_newer_data() {
 
     let (mut returned, mut cancelled) = (recovering.clone(), recovering);
     renew(&mut returned, BETA);
-    assert!(returned.expect_vm(1).recovery.record.is_none() && returned.expect_vm(1).power.error.is_none());
+    assert!(returned.expect_vm(1).recovery.record().is_none() && returned.expect_vm(1).power.error().is_none());
     tell(&mut cancelled, operation, OperationVerb::Cancel).unwrap();
     for mut cluster in [returned, cancelled] {
         let late = Command::RecoveryReport { vm: VmId(1), attempt, report: DONE };
         assert_eq!(submit_from(&mut cluster, GAMMA, late).unwrap_err().code, Code::Stale);
         assert_is(&cluster, 1, ActualState::Running, BETA);
-        assert_eq!((disks(&cluster), cluster.expect_vm(1).power.generation), (before, generation));
+        assert_eq!((disks(&cluster), cluster.expect_vm(1).power.generation()), (before, generation));
         assert_eq!((&*state_of(&cluster, operation), allocated(&cluster, GAMMA)), ("failed", (0, 0)));
         assert!(kept_names(&cluster).is_empty());
     }
@@ -400,7 +400,7 @@ fn a_cancel_or_the_return_of_the_node_leaves_the_vm_with_its_newer_data() {
 #[test]
 fn a_node_that_returns_after_the_commit_has_no_say() {
     let mut cluster = running();
-    let generation = cluster.expect_vm(1).power.generation;
+    let generation = cluster.expect_vm(1).power.generation();
     lose_and_recover(&mut cluster);
     restore(&mut cluster, 1);
     let recovered = cluster.expect_vm(1).clone();

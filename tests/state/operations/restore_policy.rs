@@ -32,8 +32,8 @@ fn lose_and_wait(cluster: &mut Cluster) {
 
 #[track_caller]
 fn assert_says(cluster: &Cluster, hint: &str) {
-    let error = &cluster.expect_vm(1).power.error;
-    assert!(error.as_ref().is_some_and(|error| error.contains(hint)), "{error:?}");
+    let error = cluster.expect_vm(1).power.error();
+    assert!(error.is_some_and(|error| error.contains(hint)), "{error:?}");
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn it_acts_when_its_wait_is_over_and_no_sooner() {
     let mut cluster = guarded();
     expire_lease(&mut cluster, BETA);
     wait(&mut cluster, 5 * MINUTE_MS - 1);
-    assert_eq!((cluster.expect_vm(1).power.actual, target_of(&cluster, 1)), (ActualState::Waiting, None));
+    assert_eq!((cluster.expect_vm(1).power.actual(), target_of(&cluster, 1)), (ActualState::Waiting, None));
     assert_says(&cluster, "unless node 'beta' returns");
     wait(&mut cluster, 1);
     restore(&mut cluster, 1);
     assert_is(&cluster, 1, ActualState::Starting, GAMMA);
-    assert!(cluster.expect_vm(1).power.run.fenced);
+    assert!(cluster.expect_vm(1).power.run().fenced);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_node_that_reboots_in_time_keeps_the_vm_and_its_next_loss_waits_anew() {
     wait(&mut cluster, 4 * MINUTE_MS);
     renew(&mut cluster, BETA);
     assert_is(&cluster, 1, ActualState::Starting, BETA);
-    assert_eq!(cluster.expect_vm(1).recovery.record, None);
+    assert_eq!(cluster.expect_vm(1).recovery.record(), None);
     expire_lease(&mut cluster, BETA);
     wait(&mut cluster, 4 * MINUTE_MS);
     assert_eq!(target_of(&cluster, 1), None);
@@ -183,8 +183,8 @@ fn a_vm_that_was_stopped_meanwhile_has_no_error_once_its_node_is_back() {
     cluster.verb(1, VmVerb::Kill).unwrap();
     wait(&mut cluster, 1_000);
     renew(&mut cluster, BETA);
-    assert_eq!(cluster.expect_vm(1).power.error, None);
-    assert_eq!(cluster.expect_vm(1).recovery.record, None);
+    assert_eq!(cluster.expect_vm(1).power.error(), None);
+    assert_eq!(cluster.expect_vm(1).recovery.record(), None);
 }
 
 #[test]

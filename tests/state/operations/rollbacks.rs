@@ -261,7 +261,7 @@ impl Service {
             node_report(&mut self.cluster, 1, report).unwrap();
             return true;
         }
-        let is_starting = vm.power.is_preparing_service() && vm.power.actual == ActualState::Running;
+        let is_starting = vm.power.is_preparing_service() && vm.power.is_running();
         if is_starting {
             self.run_version(vm.effective_spec());
         }

@@ -118,7 +118,7 @@ fn a_vm_that_powers_off_with_its_host_is_saved_once_more() {
     assert!(!plan(&cluster).owes_final_save(VmId(1)));
 
     submit_from(&mut cluster, BETA, node_up("boot-2")).unwrap();
-    assert_eq!((cluster.expect_vm(1).power.actual, node_of(&cluster, 1)), (ActualState::Starting, Some(BETA)));
+    assert_eq!((cluster.expect_vm(1).power.actual(), node_of(&cluster, 1)), (ActualState::Starting, Some(BETA)));
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn its_use_is_shown_only_while_it_is_awake_and_changes_no_version() {
 #[test]
 fn a_node_attends_only_to_the_vms_that_may_sleep() {
     let is_attended = |cluster: &Cluster| {
-        let node = cluster.expect_vm(1).power.node.unwrap();
+        let node = cluster.expect_vm(1).power.node().unwrap();
         cluster.state.vms.attended_on(node).any(|vm| vm.id == VmId(1))
     };
     assert!(is_attended(&ready(true)), "it has idle=");
@@ -114,11 +114,11 @@ fn without_a_reservation_a_wake_may_find_no_room() {
     idle(&mut cluster);
     let large = run_on_beta(&mut cluster, VmSpec { memory_bytes: VM_MEMORY_BYTES, ..with_disk() });
     assert_eq!(wake(&mut cluster), "asleep");
-    assert!(cluster.expect_vm(1).power.error.as_ref().unwrap().starts_with("it cannot wake: no capacity"));
+    assert!(cluster.expect_vm(1).power.error().unwrap().starts_with("it cannot wake: no capacity"));
     kill(&mut cluster, large);
     tell_node(&mut cluster, BETA, NodeVerb::Cordon);
     assert_eq!(wake(&mut cluster), "running");
-    assert_eq!(cluster.expect_vm(1).power.error, None);
+    assert_eq!(cluster.expect_vm(1).power.error(), None);
 }
 
 #[test]

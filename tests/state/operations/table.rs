@@ -105,7 +105,10 @@ fn the_log_orders_a_cancel_and_the_first_irreversible_step() {
 fn a_revert_that_fails_its_checks_leaves_the_guest_running() {
     let (mut cluster, vm) = during(Revert);
     end_job(&mut cluster, DiskJobOutcome::Failed("no space".to_owned()));
-    assert_eq!((cluster.expect_vm(vm).power.actual, cluster.expect_vm(vm).power.generation), (ActualState::Running, 1));
+    assert_eq!(
+        (cluster.expect_vm(vm).power.actual(), cluster.expect_vm(vm).power.generation()),
+        (ActualState::Running, 1)
+    );
 }
 
 #[test]

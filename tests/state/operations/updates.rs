@@ -81,7 +81,7 @@ fn is_holding(cluster: &Cluster) -> bool {
 fn it_is_done_only_when_the_check_passes() {
     let mut cluster = serving("check=tcp:80");
     let id = call(&mut cluster, update_to("b", false));
-    assert_eq!((cluster.expect_vm(1).power.actual, snapshots(&cluster)), (ActualState::Stopping, String::new()));
+    assert_eq!((cluster.expect_vm(1).power.actual(), snapshots(&cluster)), (ActualState::Stopping, String::new()));
     node_report(&mut cluster, 1, VmReport::Ended).unwrap();
     assert_eq!(cluster.expect_vm(1).spec.image, "a", "the snapshot is not ready");
     assert_eq!(allocated(&cluster, BETA).0, cluster.expect_vm(1).spec.memory_bytes, "nothing may take its place");
@@ -157,7 +157,7 @@ fn a_failure_names_the_way_back_which_starts_the_old_version() {
     assert!(run(&mut cluster, 1, VmVerb::Revert { name: "before-update-1".into(), with_image: true }));
     let vm = cluster.expect_vm(1);
     assert_eq!(
-        (vm.power.actual, vm.effective_spec().image.as_str(), fallback(vm, cluster.state.rules())),
+        (vm.power.actual(), vm.effective_spec().image.as_str(), fallback(vm, cluster.state.rules())),
         (ActualState::Running, "a", None)
     );
 }
@@ -235,7 +235,7 @@ fn without_its_snapshot_the_old_version_runs_again_even_if_the_new_one_was_set()
     end_job(&mut cluster, DiskJobOutcome::Failed("no space".to_owned()));
     assert_failed(&cluster, id, "no space");
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.power.actual, vm.spec.image.as_str()), (ActualState::Starting, "a"));
+    assert_eq!((vm.power.actual(), vm.spec.image.as_str()), (ActualState::Starting, "a"));
 }
 
 #[test]
@@ -243,9 +243,9 @@ fn it_waits_for_a_backups_snapshot_before_it_stops_the_vm() {
     let mut cluster = serving("");
     back_up(&mut cluster).unwrap();
     call(&mut cluster, update_to("b", false));
-    assert_eq!((cluster.expect_vm(1).power.actual, is_holding(&cluster)), (ActualState::Running, false));
+    assert_eq!((cluster.expect_vm(1).power.actual(), is_holding(&cluster)), (ActualState::Running, false));
     finish_job(&mut cluster);
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Stopping);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Stopping);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn what_would_disturb_it_or_cannot_work_is_refused() {
     assert!(run(&mut cluster, 1, VmVerb::Stop { grace_ms: None }));
     assert_failed(&cluster, first, "the VM was stopped");
     assert_failed(&cluster, repeated, "the VM was stopped");
-    assert_eq!((cluster.expect_vm(1).power.actual, allocated(&cluster, BETA).0), (ActualState::Stopped, 0));
+    assert_eq!((cluster.expect_vm(1).power.actual(), allocated(&cluster, BETA).0), (ActualState::Stopped, 0));
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn it_does_not_block_a_failover() {
     expire_lease(&mut cluster, BETA);
     assert_failed(&cluster, id, "its node was lost");
     let vm = cluster.expect_vm(1);
-    assert_eq!((vm.power.actual, node_of(&cluster, 1), &*vm.spec.image), (ActualState::Starting, Some(GAMMA), "a"));
+    assert_eq!((vm.power.actual(), node_of(&cluster, 1), &*vm.spec.image), (ActualState::Starting, Some(GAMMA), "a"));
 }
 
 #[test]
@@ -348,14 +348,14 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 fn agent_report(vm: &Vm) -> Option<VmReport> {
-    if vm.power.retries.due_ms.is_some() && vm.operations.disk_job().is_none() {
+    if vm.power.retries().due_ms.is_some() && vm.operations.disk_job().is_none() {
         return Some(VmReport::RetryDue);
     }
-    if vm.power.is_preparing_service() && vm.power.actual == ActualState::Running {
+    if vm.power.is_preparing_service() && vm.power.is_running() {
         return Some(services::running(&[]));
     }
     let passes = VmReport::Health { state: HealthState::Healthy, reason: String::new() };
-    next_report(vm).or((vm.power.actual == ActualState::Running).then_some(passes))
+    next_report(vm).or((vm.power.is_running()).then_some(passes))
 }
 
 /// Refusals are expected. The fixture checks the invariants after each entry.

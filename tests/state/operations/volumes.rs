@@ -46,7 +46,7 @@ fn report_volume(cluster: &mut Cluster, volume: &NamedVolume, report: VolumeRepo
 
 /// What an agent without faults would report next.
 pub(super) fn next_report(vm: &Vm) -> Option<VmReport> {
-    if vm.power.actual == ActualState::Stopping {
+    if vm.power.actual() == ActualState::Stopping {
         return Some(VmReport::Ended);
     }
     if let Some(job) = vm.operations.disk_job() {
@@ -63,13 +63,13 @@ pub(super) fn next_report(vm: &Vm) -> Option<VmReport> {
         };
         return Some(VmReport::DiskJob { job, outcome, operation: operation.id });
     }
-    let settings = vm.power.run.device_round.map(|round| vm::device::DeviceChange::Settings { round });
-    let change = vm.devices.plugs.iter().find_map(|plug| plug.pending_change()).or(settings);
-    match vm.power.actual {
+    let settings = vm.power.run().device_round.map(|round| vm::device::DeviceChange::Settings { round });
+    let change = vm.devices.plugs().iter().find_map(|plug| plug.pending_change()).or(settings);
+    match vm.power.actual() {
         ActualState::Deleting => Some(VmReport::Removed),
         ActualState::Starting => Some(VmReport::Started { pid: 1 }),
-        ActualState::Running if vm.power.run.hardware.is_none() => Some(hardware()),
-        ActualState::Running if !vm.power.run.guest_ready => Some(VmReport::GuestReady),
+        ActualState::Running if vm.power.run().hardware.is_none() => Some(hardware()),
+        ActualState::Running if !vm.power.is_guest_ready() => Some(VmReport::GuestReady),
         _ => Some(VmReport::Device { change: change?, error: None }),
     }
 }
@@ -135,7 +135,7 @@ fn play(cluster: &mut Cluster, model: &mut Model, (action, vm, index): (u8, usiz
             model.insert(name, ModelVolume::default());
         }
         // A copy has the serial of its source.
-        (0, Some(volume)) if vm.devices.plugs.iter().all(|plug| plug.name() != name) => {
+        (0, Some(volume)) if vm.devices.plugs().iter().all(|plug| plug.name() != name) => {
             let is_accepted = volume.vm.is_none() && can_plug;
             assert_eq!(run(cluster, id, attach(&name)), is_accepted);
             volume.vm = volume.vm.or(is_accepted.then_some(id));
@@ -230,7 +230,7 @@ proptest! {
             for (name, expected) in &model {
                 let volume = volume(&cluster, name);
                 assert_eq!((volume.vm, volume.is_protected), (expected.vm.map(VmId), expected.is_protected));
-                assert!(expected.vm.is_none_or(|vm| cluster.expect_vm(vm).power.node == volume.node));
+                assert!(expected.vm.is_none_or(|vm| cluster.expect_vm(vm).power.node() == volume.node));
                 assert!(volume.layers.iter().all(|layer| layer.vm.is_some()), "{volume:?}");
             }
             assert!(cluster.state.operations.iter().all(|operation| operation.ended.is_some()));

@@ -150,7 +150,7 @@ impl Gateway {
         let mut denials = self.denials.lock();
         denials.entry(guest).or_default().append(new);
         denials.retain(|guest, _| {
-            entrances.contains_key(guest) || guest.vm(&state).is_some_and(|vm| vm.power.node == Some(self.node))
+            entrances.contains_key(guest) || guest.vm(&state).is_some_and(|vm| vm.power.is_on(self.node))
         });
         Ok(())
     }

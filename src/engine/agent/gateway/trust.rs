@@ -3,7 +3,7 @@
 use super::{authority, policy};
 use crate::{AgentShared, for_each_key};
 use blixard_engine::until;
-use blixard_engine_state::{ActualState, Command, Guest, ObjectKind, State, VmId, VmReport};
+use blixard_engine_state::{Command, Guest, ObjectKind, State, VmId, VmReport};
 use blixard_guest::client::GuestClient;
 use blixard_guest::script::ScriptError;
 use blixard_guest::trust;
@@ -51,10 +51,9 @@ pub(crate) async fn install(
 pub(crate) async fn follow(shared: &AgentShared) -> Result<(), String> {
     let runs = |state: &State| {
         let with_secrets = state.vms.attended_on(shared.options.node).filter(|vm| !vm.spec.service.secrets.is_empty());
-        let ready = with_secrets.filter(|vm| {
-            vm.power.actual == ActualState::Running && vm.power.run.guest_ready && !vm.power.is_preparing_service()
-        });
-        ready.map(|vm| (vm.id, vm.power.generation)).collect()
+        let ready = with_secrets
+            .filter(|vm| vm.power.is_running() && vm.power.is_guest_ready() && !vm.power.is_preparing_service());
+        ready.map(|vm| (vm.id, vm.power.generation())).collect()
     };
     for_each_key(&shared.engine, ObjectKind::Vm, runs, |(vm, generation)| follow_run(shared, vm, generation)).await
 }

@@ -102,13 +102,13 @@ impl Monitors {
         state
             .vms
             .get(vm.id)
-            .filter(|now| is_live && now.power.generation == vm.power.generation && is_checked(now))
+            .filter(|now| is_live && now.power.generation() == vm.power.generation() && is_checked(now))
             .cloned()
     }
 
     async fn report_news(&self, vm: &Vm, reporter: &mut Reporter, round: Round) {
         let Some(current) = self.current(vm) else { return };
-        let logged = current.power.health.as_deref().cloned().unwrap_or_default();
+        let logged = current.power.last_health().cloned().unwrap_or_default();
         let Some(report) = reporter.news(&logged, round, self.engine.state().rules()) else { return };
         // After a refusal, either this generation has ended or the next round tries again.
         if self.report(vm, report.clone()).await.is_ok() {
@@ -132,7 +132,7 @@ impl Monitors {
         let _permit = self.reports.acquire().await;
         Box::pin(blixard_engine::report(
             &self.engine,
-            &[Command::VmReport { vm: vm.id, generation: vm.power.generation, report }],
+            &[Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }],
         ))
         .await
     }

@@ -103,7 +103,7 @@ impl Target<'_> {
     async fn connect(&self, port: u16) -> Result<Channel, CheckError> {
         // The clients of any other port come over the network, so a server on the loopback is of no use to them.
         let has_visitors = self.vm.spec.serving.http.iter().any(|listed| listed.get() == port);
-        if !has_visitors || !self.vm.power.run.guest_ready {
+        if !has_visitors || !self.vm.power.is_guest_ready() {
             return self.connect_directly(port).await;
         }
         let head_start = NETWORK_HEAD_START.min(Duration::from_millis(self.timeout_ms / 2));

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub(super) async fn run(monitors: Arc<Monitors>) -> Result<(), String> {
     let (mut running, mut handles) = (FuturesUnordered::new(), HashMap::<VmId, AbortHandle>::new());
     let (mut changes, mut known) = (monitors.engine.coalesced_changes(), Arc::new(State::new()));
-    let is_monitored = |vm: &Vm| is_checked(vm) && vm.power.node == Some(monitors.node);
+    let is_monitored = |vm: &Vm| is_checked(vm) && vm.power.is_on(monitors.node);
     loop {
         changes.mark_seen();
         let state = monitors.engine.state();
@@ -48,15 +48,15 @@ fn can_continue(old: &Vm, new: &Vm) -> bool {
 }
 
 fn has_booted_or_resumed(old: &Vm, new: &Vm) -> bool {
-    (old.power.generation, old.power.actual) != (new.power.generation, new.power.actual)
+    (old.power.generation(), old.power.actual()) != (new.power.generation(), new.power.actual())
         // Copying a new image can take longer than the grace period.
         || old.power.is_preparing_service()
-        || (old.power.run.has_any_agent() && !new.power.run.has_any_agent())
+        || (old.power.run().has_any_agent() && !new.power.run().has_any_agent())
 }
 
 /// The grace period starts when the guest boots or resumes. A new policy or a new run of the daemon does not renew it.
 fn remaining_grace(state: &State, before: Option<&Vm>, vm: &Vm) -> Duration {
-    let started = vm.power.run.started.filter(|_| !before.is_some_and(|before| has_booted_or_resumed(before, vm)));
+    let started = vm.power.run().started.filter(|_| !before.is_some_and(|before| has_booted_or_resumed(before, vm)));
     let used_ms = started.map_or(0, |started| state.now().millis().saturating_sub(started.millis()));
     Duration::from_millis(vm.spec.health_policy().grace_ms.saturating_sub(used_ms))
 }

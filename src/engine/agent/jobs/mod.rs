@@ -109,8 +109,8 @@ impl JobsShared {
     /// The run directory of a VM, if it is on this node.
     fn run_dir(&self, vm: VmId) -> Option<PathBuf> {
         let state = self.engine.state();
-        let vm = state.vms.get(vm).filter(|vm| vm.power.node == Some(self.node))?;
-        Some(self.vm_records.run_dir(vm.id.0, vm.power.generation))
+        let vm = state.vms.get(vm).filter(|vm| vm.power.is_on(self.node))?;
+        Some(self.vm_records.run_dir(vm.id.0, vm.power.generation()))
     }
 
     /// Must the job be started, supervised or stopped here?

@@ -54,21 +54,21 @@ pub(super) fn of_node(state: &Arc<State>, node: NodeId, host: &HostProfile) -> E
 }
 
 fn is_running(vm: &Vm) -> bool {
-    matches!(vm.power.actual, ActualState::Running | ActualState::Paused)
+    matches!(vm.power.actual(), ActualState::Running | ActualState::Paused)
 }
 
 fn describe(vm: &Vm) -> String {
-    let actual = if is_running(vm) { ActualState::Running } else { vm.power.actual };
-    format!("vm {} is {actual} (generation {})", vm.id, vm.power.generation)
+    let actual = if is_running(vm) { ActualState::Running } else { vm.power.actual() };
+    format!("vm {} is {actual} (generation {})", vm.id, vm.power.generation())
 }
 
 fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &HostProfile) {
-    let (id, is_here) = (vm.id.0, vm.power.node == Some(node));
+    let (id, is_here) = (vm.id.0, vm.power.is_on(node));
     let (mut disk_dir, mut marker) = (format!("vms/{id}"), format!("disks/{id}"));
     let moving = vm.operations.storage_move().filter(|disk| disk.volume.is_none());
     if allow_shared(
         expected,
-        &vm.volume.shared_storage,
+        vm.volume.shared_storage(),
         moving,
         &ceph::namespace_of(DiskKey::Root(vm.id), vm.created.0),
     ) {
@@ -81,7 +81,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         expected.allow_owner(&kinds, Owner::Vm(id));
     }
     // While the state does not know where a disk is, every node keeps its copy.
-    let is_sought = vm.volume.contents != Contents::Blank;
+    let is_sought = *vm.volume.contents() != Contents::Blank;
     if is_here
         || vm.operations.recovery_target_of(None) == Some(node)
         || (vm.has_local_disk() && vm.disk_node().map_or(is_sought, |holder| holder == node))
@@ -93,7 +93,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         return;
     }
     let reason = describe(vm);
-    if matches!(vm.power.actual, ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
+    if matches!(vm.power.actual(), ActualState::Starting | ActualState::Stopping | ActualState::Deleting) {
         expected.allow_owner(&[Kind::Process, Kind::Tap, Kind::Cgroup], Owner::Vm(id));
     } else if host.has_qemu
         && !vm.volume.is_on_ceph()
@@ -105,7 +105,7 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
         }
     }
     if is_running(vm) {
-        let run_dir = format!("vms/{id}/{}", vm.power.generation);
+        let run_dir = format!("vms/{id}/{}", vm.power.generation());
         for socket in CONTROL_SOCKETS.iter().filter(|_| host.has_qemu) {
             expected.require(Kind::Socket, format!("{run_dir}/{socket}"), &reason);
         }
@@ -120,11 +120,11 @@ fn add_vm(expected: &mut Expected, state: &State, vm: &Vm, node: NodeId, host: &
 /// Allows a disk's namespaces in Ceph. Returns true if it may be in the shared directory.
 fn allow_shared(
     expected: &mut Expected,
-    storage: &Option<Arc<str>>,
+    storage: Option<&Arc<str>>,
     moving: Option<&StorageMove>,
     namespace: &str,
 ) -> bool {
-    let ids = moving.map_or([storage; 2], |disk| [&disk.from, &disk.to]).map(Option::as_deref);
+    let ids = moving.map_or([storage.map(AsRef::as_ref); 2], |disk| [disk.from.as_deref(), disk.to.as_deref()]);
     for id in ids.into_iter().filter(|id| is_ceph(*id)) {
         expected.allow(Kind::Disk, format!("storage/{}/{namespace}", name_of(id)));
     }
@@ -133,7 +133,7 @@ fn allow_shared(
 
 /// Must the disk of this VM, which is on this node and not in transition, exist?
 fn has_disk(vm: &Vm, has_marker: bool) -> bool {
-    let was_created = match vm.volume.contents {
+    let was_created = match vm.volume.contents() {
         Contents::Present => true,
         Contents::Unconfirmed => has_marker,
         Contents::Blank | Contents::Missing(_) => false,
@@ -154,7 +154,7 @@ fn add_volumes(expected: &mut Expected, state: &State, node: NodeId, host: &Host
         let moving = volume.vm.and_then(|vm| state.vms.get(vm)?.operations.storage_move());
         if allow_shared(
             expected,
-            &volume.shared_storage,
+            volume.shared_storage.as_ref(),
             moving,
             &ceph::namespace_of(DiskKey::Named(volume.id), volume.created.0),
         ) || volume.node.is_none()
@@ -191,7 +191,7 @@ fn add_network(expected: &mut Expected, state: &Arc<State>, node: NodeId, names:
     for vm in state.vms.on_node(node) {
         for card in vm
             .devices
-            .plugs
+            .plugs()
             .iter()
             .filter(|plug| plug.pending_change().is_some())
             .map(|plug| card_id(vm.id.0, plug.slot))

@@ -321,7 +321,7 @@ impl LeaseHolder {
 }
 
 pub(super) fn has_fenced_vms(state: &State, node: NodeId) -> bool {
-    state.vms.on_node(node).any(|vm| vm.power.run.fenced && vm.power.is_active())
+    state.vms.on_node(node).any(|vm| vm.power.run().fenced && vm.power.is_active())
 }
 
 /// This node's lease, if it needs renewing: the cluster has several nodes, or a VM depends on it.

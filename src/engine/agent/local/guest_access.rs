@@ -62,13 +62,13 @@ impl GuestAccess for Agent {
     fn prepare_exec(&self, id: VmId) -> BoxFuture<'_, Result<Vec<(String, String)>, Refusal>> {
         let current = move || self.0.engine.state().vms.get(id).cloned();
         Box::pin(async move {
-            if let Some(vm) = current().filter(|vm| vm.power.run.has_qemu_ga) {
+            if let Some(vm) = current().filter(|vm| vm.power.run().has_qemu_ga) {
                 return environment::for_qemu_ga(&self.0, &vm).await;
             }
             // A command would otherwise write to the first disk, where a volume is about to be mounted.
             let is_preparing = || {
                 current().is_some_and(|vm| {
-                    vm.power.is_preparing_root() || service_state(&vm).is_some() && !vm.power.run.guest_ready
+                    vm.power.is_preparing_root() || service_state(&vm).is_some() && !vm.power.is_guest_ready()
                 })
             };
             timeout(PREPARE_TIMEOUT, until(&self.0.engine, || !is_preparing())).await.map_err(|_| {

@@ -134,12 +134,12 @@ impl DesiredNetwork {
     }
 
     fn may_sleep(&self, vm: &Vm) -> bool {
-        vm.power.node == Some(self.node) && vm.power.is_active() && vm.spec.serving.sleeps_after_ms().is_some()
+        vm.power.is_on(self.node) && vm.power.is_active() && vm.spec.serving.sleeps_after_ms().is_some()
     }
 
     fn migrated_guest(&self, state: &State, vm: &Vm) -> Option<MigratedGuest> {
         let mut nodes: BTreeSet<u64> =
-            vm.power.run.former_nodes.iter().chain(&vm.power.node).map(|node| node.0).collect();
+            vm.power.run().former_nodes.iter().copied().chain(vm.power.node()).map(|node| node.0).collect();
         let is_involved = nodes.remove(&self.node.0) || self.is_incoming(vm);
         let address = vm.ip.filter(|_| is_involved && vm.power.is_active() && !nodes.is_empty())?;
         let tcp = vm.spec.publish.iter().filter(|forward| forward.protocol == Protocol::Tcp);
@@ -150,7 +150,7 @@ impl DesiredNetwork {
 
     fn sleeper(&self, state: &State, vm: &Vm) -> Option<Guest> {
         let is_away = vm.is_falling_asleep() || vm.power.is_asleep() || vm.power.is_waking();
-        if !is_away || vm.power.node != Some(self.node) || !vm.spec.publishes_tcp() {
+        if !is_away || !vm.power.is_on(self.node) || !vm.spec.publishes_tcp() {
             return None;
         }
         cards(state, vm, true).remove(&card_id(vm.id.0, 0))
@@ -158,7 +158,7 @@ impl DesiredNetwork {
 
     /// A VM counts from before its process is created until that is gone.
     fn cards(&self, state: &State, vm: &Vm) -> BTreeMap<u64, Guest> {
-        let is_here = vm.power.node == Some(self.node) && vm.power.is_active();
+        let is_here = vm.power.is_on(self.node) && vm.power.is_active();
         if !is_here && !self.is_incoming(vm) {
             return BTreeMap::new();
         }

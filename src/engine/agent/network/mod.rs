@@ -291,7 +291,7 @@ fn check_late_ports(network: &GuestNetwork, vm: u64) -> Result<(), HypervisorErr
     let state = network.engine.state();
     let Some((vm, address)) = state.vms.get(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
     let is_user_mode = network.host.services == ServiceMode::UserMode;
-    let should_probe = match vm.power.node.zip(vm.operations.migration()) {
+    let should_probe = match vm.power.node().zip(vm.operations.migration()) {
         // A source on this machine holds the ports itself.
         Some((source, migration)) => overlay::are_apart(&state, migration.target, source),
         None => is_user_mode,

@@ -43,7 +43,7 @@ pub(super) fn update_vm(overlay: &mut Overlay, state: &State, id: u64, vm: Optio
 
 /// An active VM's card in each of its pools.
 fn endpoints(state: &State, vm: &Vm) -> Option<BTreeMap<u64, Endpoint>> {
-    let node = vm.power.node.filter(|_| vm.power.is_active())?.0;
+    let node = vm.power.active_node()?.0;
     let endpoint = |nic: VmNic| Endpoint { node, mac: nic.mac.octets(), address: nic.ip };
     vm.nics().map(|(_, nic)| Some((state.ipam.pool(&nic.spec.pool)?.id(), endpoint(nic)))).collect()
 }

@@ -119,7 +119,7 @@ impl JobRun<'_> {
 
     /// A guest must not be killed for a revert whose memory is damaged.
     async fn verify_memory(&self, volume: &VolumeRef, id: SnapshotId) -> Result<()> {
-        if self.vm.power.desired == DesiredState::Stopped {
+        if self.vm.power.desired() == DesiredState::Stopped {
             // Only the disks go back.
             return Ok(());
         }

@@ -82,7 +82,7 @@ pub(crate) async fn confirm(volumes: &Volumes, key: DiskKey) -> Result<()> {
             && let Ok(vm) = volumes.vm(id)
             && vm.effective_spec().has_tpm()
         {
-            volumes.locate(&disk)?.confirm_tpm(vm.power.run.migration_epoch).await?;
+            volumes.locate(&disk)?.confirm_tpm(vm.power.run().migration_epoch).await?;
         }
         return Ok(());
     }

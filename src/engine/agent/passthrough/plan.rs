@@ -4,7 +4,7 @@ use blixard_engine_host::passthrough::pci::Identity;
 use blixard_engine_host::passthrough::vfio::Group;
 use blixard_engine_state::hostdev::{PciFunction, Selector, UsbMatch};
 use blixard_engine_state::vm::device::PlugPhase;
-use blixard_engine_state::{ActualState, NodeId, State, VmId};
+use blixard_engine_state::{NodeId, State, VmId};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -42,11 +42,11 @@ impl Plan {
     fn attach(&mut self, state: &State, node: NodeId, name: &str, wanted: &UsbMatch) {
         let Some(vm) = state.hostdev_holder(name, node).and_then(|id| state.vms.get(id)) else { return };
         // While a guest is paused, QEMU keeps a descriptor that it was told to close.
-        if vm.power.actual != ActualState::Running {
+        if !vm.power.is_running() {
             return;
         }
-        let Some(plug) = vm.devices.plugs.iter().find(|plug| plug.hostdev() == Some(name)) else { return };
-        let plugs = self.attached.entry((vm.id, vm.power.generation)).or_default();
+        let Some(plug) = vm.devices.plugs().iter().find(|plug| plug.hostdev() == Some(name)) else { return };
+        let plugs = self.attached.entry((vm.id, vm.power.generation())).or_default();
         if plug.phase == PlugPhase::Present {
             plugs.push(UsbPlug { name: name.to_owned(), slot: plug.slot, wanted: wanted.clone() });
         }

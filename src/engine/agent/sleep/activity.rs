@@ -74,7 +74,7 @@ pub(super) async fn open_file(shared: &AgentShared, vm: &Vm) -> Option<&'static 
 
 /// Only the guest knows: its descriptor outlasts a migration or a restart of the daemon, and the host's does not.
 async fn has_open_file(shared: &AgentShared, vm: &Vm, pattern: &str) -> bool {
-    let Some(instance) = shared.instances.get(vm.id).filter(|_| vm.spec.has_tree() && vm.power.run.guest_ready) else {
+    let Some(instance) = shared.instances.get(vm.id).filter(|_| vm.spec.has_tree() && vm.power.is_guest_ready()) else {
         return false;
     };
     let command = format!("ls -l /proc/[0-9]*/fd 2>/dev/null | grep -q ' /n/blixard/{pattern}'");

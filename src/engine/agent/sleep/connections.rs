@@ -151,11 +151,11 @@ fn has_client(connection: &Connection, is_new: bool) -> bool {
 
 fn holder_of(state: &State, address: IpAddr) -> Option<VmRun> {
     let lease = state.ipam.pools().find_map(|pool| pool.lease_of(address))?;
-    state.vms.get(VmId(lease.holder)).map(|vm| (vm.id, vm.power.generation))
+    state.vms.get(VmId(lease.holder)).map(|vm| (vm.id, vm.power.generation()))
 }
 
 fn is_running(state: &State, (id, generation): VmRun) -> bool {
-    state.vms.get(id).is_some_and(|vm| vm.power.is_active() && vm.power.generation == generation)
+    state.vms.get(id).is_some_and(|vm| vm.power.is_active() && vm.power.generation() == generation)
 }
 
 #[cfg(test)]

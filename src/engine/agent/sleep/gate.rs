@@ -112,7 +112,7 @@ async fn wake(shared: &AgentShared, id: VmId) -> Result<(), Refusal> {
                 let possible = check_wake(vm, &state);
                 // Requests that keep failing must not fill the log.
                 let is_recorded =
-                    possible.as_ref().is_err_and(|refusal| vm.power.error.as_deref() == Some(&refusal.message));
+                    possible.as_ref().is_err_and(|refusal| vm.power.error() == Some(refusal.message.as_str()));
                 if !is_recorded {
                     submit(shared, vm, VmReport::Wake).await?;
                 }
@@ -131,7 +131,7 @@ async fn wake(shared: &AgentShared, id: VmId) -> Result<(), Refusal> {
 
 /// Unlike other reports, these are not repeated: clients are waiting.
 pub(super) async fn submit(shared: &AgentShared, vm: &Vm, report: VmReport) -> Result<(), Refusal> {
-    let command = Command::VmReport { vm: vm.id, generation: vm.power.generation, report };
+    let command = Command::VmReport { vm: vm.id, generation: vm.power.generation(), report };
     shared.engine.submit(Principal::Agent, vec![command]).await.map(drop)
 }
 

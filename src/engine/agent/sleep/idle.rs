@@ -65,7 +65,7 @@ pub(super) async fn watch(shared: &AgentShared, host: &HostConnections, id: VmId
 /// How long the VM has been running. Zero while it starts.
 fn uptime(shared: &AgentShared, id: VmId) -> Duration {
     let state = shared.engine.state();
-    let Some(started) = state.vms.get(id).and_then(|vm| vm.power.run.started) else { return Duration::ZERO };
+    let Some(started) = state.vms.get(id).and_then(|vm| vm.power.run().started) else { return Duration::ZERO };
     let now = shared.engine.time().unwrap_or(state.now());
     Duration::from_millis(now.millis().saturating_sub(started.millis()))
 }
@@ -75,9 +75,9 @@ fn uses(shared: &AgentShared, gate: &Gate, vm: &Vm, began: Instant, connected: V
     let mut uses = Vec::from_iter(gate.take_clients().iter().map(ToString::to_string));
     uses.extend(activity::child_jobs(&shared.engine.state(), vm));
     uses.extend(connected);
-    let is_up = vm.power.actual == ActualState::Running && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
+    let is_up = vm.power.is_running() && (vm.is_ready() || began.elapsed() > BOOT_TIME_MAX);
     if !is_up {
-        uses.push(if vm.power.actual == ActualState::Paused { "a pause" } else { STARTING }.to_owned());
+        uses.push(if vm.power.actual() == ActualState::Paused { "a pause" } else { STARTING }.to_owned());
     }
     uses.extend(activity::load(shared, vm));
     uses

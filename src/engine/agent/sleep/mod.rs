@@ -28,7 +28,7 @@ impl Agent {
         let (engine, node) = (&shared.engine, shared.options.node);
         let connections = HostConnections::default();
         let runs = |state: &State| {
-            let key = |vm: &Arc<Vm>| Some((vm.id, vm.power.generation, vm.spec.serving.sleeps_after_ms()?));
+            let key = |vm: &Arc<Vm>| Some((vm.id, vm.power.generation(), vm.spec.serving.sleeps_after_ms()?));
             state.vms.attended_on(node).filter_map(key).collect()
         };
         let watch_run = |(vm, _generation, idle_ms)| idle::watch(shared, &connections, vm, idle_ms);
@@ -64,7 +64,7 @@ fn named_in_after(state: &State, node: NodeId) -> Vec<(VmId, VmId)> {
     let mut needed = BTreeMap::new();
     for dependant in state.vms.iter().filter(|vm| vm.power.is_active()) {
         for name in &dependant.spec.service.after {
-            if let Some(vm) = state.predecessor(&dependant.owner, name).filter(|vm| vm.power.node == Some(node)) {
+            if let Some(vm) = state.predecessor(&dependant.owner, name).filter(|vm| vm.power.is_on(node)) {
                 needed.entry(vm.id).or_insert(dependant.id);
             }
         }

@@ -26,7 +26,7 @@ impl Reporter {
 
     /// Takes the reasons that hold now, the most telling first.
     pub(super) async fn update(&mut self, shared: &AgentShared, vm: &Vm, reasons: &[String]) {
-        let recorded = vm.power.run.kept_awake_by.as_deref();
+        let recorded = vm.power.run().kept_awake_by.as_deref();
         // A recorded reason stays while it holds, however others come and go.
         if let Some(reason) = reasons.iter().find(|reason| Some(reason.as_str()) == recorded).or(reasons.first()) {
             self.reason.clone_from(reason);

@@ -62,7 +62,7 @@ async fn run(engine: &Engine, node: NodeId, meters: &Arc<Meters>, usage: &UsageH
         if let Ok(now) = engine.time() {
             let (state, now_ms) = (engine.state(), now.millis());
             // A VM without a node may well start here again.
-            let is_kept = |id| state.vms.get(id).is_some_and(|vm| vm.power.node.is_none_or(|on| on == node));
+            let is_kept = |id| state.vms.get(id).is_some_and(|vm| vm.power.node().is_none_or(|on| on == node));
             usage.record(sample.host_row(&previous, now_ms), sample.vm_rows(&previous, now_ms), is_kept);
         }
         previous = sample;

@@ -15,7 +15,7 @@ use blixard_engine_state::{Firmware, State, Vm};
 use blixard_engine_volumes::Companion;
 
 pub(super) async fn resolve(shared: &AgentShared, vm: &Vm) -> Result<Boot, StartError> {
-    let Some(image) = vm.boot.image.as_ref().filter(|_| vm.boot.has_firmware()) else {
+    let Some(image) = vm.boot.image().filter(|_| vm.boot.has_firmware()) else {
         let image = if vm.boot.is_container() {
             container_kernel(shared, vm).await
         } else {
@@ -55,7 +55,7 @@ pub(super) async fn detect_blank_disk(volumes: &Volumes, vm: &Vm, machine: &mut 
 }
 
 async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage, HypervisorError> {
-    let needs = if vm.boot.first_image.is_some() {
+    let needs = if vm.boot.first_image().is_some() {
         ContainerNeeds::ImageChange
     } else if needs_supervisor(vm) {
         ContainerNeeds::Settings

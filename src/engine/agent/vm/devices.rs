@@ -71,7 +71,7 @@ pub(super) fn plan(
         };
         plans.extend(backend.map(|backend| DevicePlan { name: device.name(), address, backend }));
     }
-    let present = vm.devices.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present);
+    let present = vm.devices.plugs().iter().filter(|plug| plug.phase == PlugPhase::Present);
     plans.extend(present.filter_map(|plug| plan_plug(state, vm, options.node, plug, &link_settings)));
     Ok(plans)
 }
@@ -88,7 +88,7 @@ pub(super) fn plan_plug(
         Plugged::Nic(nic) => tap(state, vm, plug.slot, nic, link_settings)?,
         Plugged::Hostdev { name } => Backend::Hostdev(name.clone()),
     };
-    let host_pci = vm.devices.plugs.iter().filter(|other| is_host_pci(state, node, other));
+    let host_pci = vm.devices.plugs().iter().filter(|other| is_host_pci(state, node, other));
     let address = match host_pci.zip(HOST_PCI_SLOTS).find(|(other, _)| other.slot == plug.slot) {
         Some((_, slot)) => Address::Pci(slot),
         None => Address::Bridge(plug.slot),

@@ -5,7 +5,7 @@ use super::guest_clock;
 use crate::AgentShared;
 use blixard_engine_hypervisor::Instance;
 use blixard_engine_state::vm::file_systems::{FileSystem, percent};
-use blixard_engine_state::{ActualState, Command, Vm, VmReport};
+use blixard_engine_state::{Command, Vm, VmReport};
 use blixard_guest::usage::FileSystemUsage;
 use futures::StreamExt;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) async fn run(shared: &AgentShared) -> ! {
         let guests = futures::stream::iter(shared.instances.with_process());
         let sampling = guests.for_each_concurrent(GUESTS_AT_ONCE, |(id, instance)| async move {
             let vm = shared.engine.state().vms.get(id).cloned();
-            if let Some(vm) = vm.filter(|vm| vm.power.actual == ActualState::Running && vm.is_ready()) {
+            if let Some(vm) = vm.filter(|vm| vm.power.is_running() && vm.is_ready()) {
                 sample(shared, &vm, &*instance).await;
             }
         });
@@ -32,7 +32,7 @@ pub(crate) async fn run(shared: &AgentShared) -> ! {
 }
 
 pub(super) async fn sample(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) {
-    if vm.power.run.has_qemu_ga {
+    if vm.power.run().has_qemu_ga {
         return sample_qemu_ga(shared, vm, instance).await;
     }
     let asked = Instant::now();
@@ -53,7 +53,8 @@ async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) 
         && let Some(kept) = vm.power.guest_addresses_after(&addresses)
     {
         let report = VmReport::GuestAddresses(kept.to_vec());
-        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation, report }).await;
+        let _has_ended =
+            shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }).await;
     }
     if let Ok(Ok(file_systems)) = timeout(ANSWER_TIMEOUT, agent.file_systems()).await {
         report_file_systems(shared, vm, &file_systems).await;
@@ -64,7 +65,8 @@ async fn report_file_systems(shared: &AgentShared, vm: &Vm, file_systems: &[File
     let measured = Vec::from_iter(file_systems.iter().map(file_system));
     if shared.engine.state().rules().reports_guest_details() && vm.power.file_systems_after(&measured).is_some() {
         let report = VmReport::FileSystems(measured);
-        let _has_ended = shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation, report }).await;
+        let _has_ended =
+            shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }).await;
     }
 }
 

@@ -45,7 +45,7 @@ impl Hardware {
         let Hardware { cpus, memory_bytes, machine_type, cpu, mtu, absent_devices, .. } = self;
         plan.machine = LaunchSpec { cpus, memory_bytes, machine_type, cpu, is_incoming: true, ..plan.machine };
         plan.devices.retain(|device| !absent_devices.contains(&device.name));
-        if plan.devices.len() + absent_devices.len() != vm.devices().list.len() + vm.devices.plugs.len() {
+        if plan.devices.len() + absent_devices.len() != vm.devices().list.len() + vm.devices.plugs().len() {
             return Err(HypervisorError::Permanent("no node has a good copy of the ISO in its drive".to_owned()));
         }
         for device in &mut plan.devices {

@@ -10,7 +10,7 @@ use crate::{AgentShared, network};
 use blixard_engine_host::net::card_id;
 use blixard_engine_hypervisor::{Device, DeviceKind, Devices, HypervisorError, Instance, LaunchSpec, ROOT_DISK};
 use blixard_engine_state::vm::device::{self, DeviceChange, Plug, PlugPhase};
-use blixard_engine_state::{ActualState, DiskKey, Vm};
+use blixard_engine_state::{DiskKey, Vm};
 use blixard_engine_volumes::ceph::DISK;
 use blixard_guest::script;
 use blixard_ipam::Pool;
@@ -32,14 +32,14 @@ pub(super) struct LiveVm<'a> {
 
 impl LiveVm<'_> {
     pub(super) async fn change(&self, change: DeviceChange) -> Result<()> {
-        let Some(plug) = self.vm.devices.plugs.iter().find(|plug| plug.pending_change() == Some(change)) else {
+        let Some(plug) = self.vm.devices.plugs().iter().find(|plug| plug.pending_change() == Some(change)) else {
             return self.apply_settings().await;
         };
         let (action, changed) = match plug.phase {
             PlugPhase::Removing { force } => ("remove", self.remove(plug, force).await),
             PlugPhase::Adding | PlugPhase::Present => ("add", self.add(plug).await),
         };
-        if changed.is_ok() && self.vm.power.run.guest_ready && self.vm.power.actual == ActualState::Running {
+        if changed.is_ok() && self.vm.power.is_guest_ready() && self.vm.power.is_running() {
             self.configure_guest(|other| other == plug && plug.phase == PlugPhase::Adding).await;
         } else if changed.is_ok() {
             let mut record = self.record()?;
@@ -56,7 +56,7 @@ impl LiveVm<'_> {
     /// Plugs the devices again that the guest has ejected, and sets the limits, which a new process lacks.
     pub(super) async fn restore(&self) -> Result<()> {
         let Some(hot_plug) = self.instance.hot_plug() else { return Ok(()) };
-        for plug in self.vm.devices.plugs.iter().filter(|plug| plug.phase == PlugPhase::Present) {
+        for plug in self.vm.devices.plugs().iter().filter(|plug| plug.phase == PlugPhase::Present) {
             self.plug(plug).await?;
         }
         for (name, iops, bandwidth) in self.limits().into_iter().filter(|(_, iops, bytes)| *iops > 0 || *bytes > 0) {
@@ -69,7 +69,7 @@ impl LiveVm<'_> {
     /// The others stay as the guest's administrator has left them.
     pub(super) async fn catch_up(&self, has_booted: bool) {
         let slots = self.record().map(|record| record.unconfigured).unwrap_or_default();
-        if !slots.is_empty() || has_booted && !self.vm.devices.plugs.is_empty() {
+        if !slots.is_empty() || has_booted && !self.vm.devices.plugs().is_empty() {
             self.configure_guest(|plug| plug.phase == PlugPhase::Present && (has_booted || slots.contains(&plug.slot)))
                 .await;
         }
@@ -94,7 +94,7 @@ impl LiveVm<'_> {
             let mtu = pool.mtu().unwrap_or(blixard_ipam::ETHERNET_MTU);
             Some(format!("nic {} {}/{} {mtu}\n", nic.mac, nic.ip, pool.network().prefix()))
         };
-        let input: String = self.vm.devices.plugs.iter().filter(|plug| is_selected(plug)).filter_map(line).collect();
+        let input: String = self.vm.devices.plugs().iter().filter(|plug| is_selected(plug)).filter_map(line).collect();
         let Ok(Ok(guest)) = timeout(AGENT_TIMEOUT, self.instance.guest()).await else { return };
         let argv = ["/bin/sh", "-c", include_str!("configure-devices.sh")];
         if let Err(error) = script::run(&guest, &argv, &input, AGENT_TIMEOUT).await {
@@ -152,7 +152,7 @@ impl LiveVm<'_> {
         let mut record = self.record()?;
         let name = plug_name(plug);
         if let Some(hot_plug) = self.instance.hot_plug().filter(|_| record.machine.devices.get(&name).is_some()) {
-            if !force && plug.volume().is_some() && self.vm.power.run.guest_ready {
+            if !force && plug.volume().is_some() && self.vm.power.is_guest_ready() {
                 self.check_unused(plug.name()).await?;
             }
             if !injected(Mutant::VolumeKeptOpen) {

@@ -50,11 +50,11 @@ pub(crate) struct VmGoal {
 impl VmGoal {
     fn of(vm: &Vm) -> VmGoal {
         VmGoal {
-            desired: vm.power.desired,
-            generation: vm.power.generation,
-            stop_grace_ms: vm.power.run.stop_grace_ms,
-            is_ending: matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting),
-            node: vm.power.node,
+            desired: vm.power.desired(),
+            generation: vm.power.generation(),
+            stop_grace_ms: vm.power.run().stop_grace_ms,
+            is_ending: matches!(vm.power.actual(), ActualState::Stopping | ActualState::Deleting),
+            node: vm.power.node(),
             disk: vm.operations.disk_move(),
             disk_job: vm.operations.disk_job(),
             migration: vm.operations.migration().map(|migration| migration.id),
@@ -68,12 +68,12 @@ fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
     if vm.operations.migration_target() == Some(this_node) {
         return true;
     }
-    if vm.power.node != Some(this_node) {
+    if !vm.power.is_on(this_node) {
         return false;
     }
-    let awaits_retry = vm.power.actual == ActualState::Failed && vm.power.retries.due_ms.is_some();
+    let awaits_retry = vm.power.actual() == ActualState::Failed && vm.power.retries().due_ms.is_some();
     let has_disk_work = vm.operations.disk_move().is_some() || vm.operations.disk_job().is_some();
-    vm.power.is_active() || vm.power.actual == ActualState::Deleting || awaits_retry || has_disk_work
+    vm.power.is_active() || vm.power.actual() == ActualState::Deleting || awaits_retry || has_disk_work
 }
 
 /// Starts two tasks: one watches the state, and one retries the release of leftovers.
@@ -145,7 +145,7 @@ fn on_vm_changed(shared: &Arc<AgentShared>, before: Option<&Vm>, vm: &Vm) -> Res
 
 /// Whether the change may have made some of the VM's files on `node` obsolete.
 fn may_have_left(node: NodeId, before: &Vm, after: &Vm) -> bool {
-    if after.power.node == Some(node) {
+    if after.power.is_on(node) {
         return false;
     }
     let former_nodes = nodes_with_files(before);
@@ -153,7 +153,7 @@ fn may_have_left(node: NodeId, before: &Vm, after: &Vm) -> bool {
 }
 
 fn nodes_with_files(vm: &Vm) -> [Option<NodeId>; 4] {
-    [vm.power.node, vm.disk_node(), vm.operations.migration_target(), vm.operations.recovery_target_of(None)]
+    [vm.power.node(), vm.disk_node(), vm.operations.migration_target(), vm.operations.recovery_target_of(None)]
 }
 
 fn on_vm_deleted(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
@@ -182,7 +182,7 @@ fn vms_with_released_disks(before: &State, now: &State, node: NodeId) -> Vec<VmI
     for volume in before.volumes.all_kept().filter(|volume| volume.node == Some(node)) {
         if let Some(former) = volume.former_disk()
             && now.volume_awaiting(node, former.key()).is_none()
-            && now.vms.get(former.vm).is_none_or(|vm| vm.power.node != Some(node))
+            && now.vms.get(former.vm).is_none_or(|vm| !vm.power.is_on(node))
         {
             vms.push(former.vm);
         }
@@ -306,7 +306,7 @@ async fn run_actor(
         let has_changed = changed.notified().now_or_never().is_some();
         // A change during a cleanup may have made a disk obsolete that the cleanup has kept.
         let has_work = match state.vms.get(id) {
-            Some(vm) if vm.power.node == Some(shared.options.node) => needs_actor(&shared, vm),
+            Some(vm) if vm.power.is_on(shared.options.node) => needs_actor(&shared, vm),
             Some(vm) => needs_actor(&shared, vm) || has_changed,
             None => has_changed,
         };
@@ -333,7 +333,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     if matches!(actors(shared).get(&id), Some(ActorSlot::Running(_))) {
         return;
     }
-    let generation = vm.power.generation;
+    let generation = vm.power.generation();
     let report = Condition::ActorGivenUp { reason: failure }.report(state.rules());
     drop(state);
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
@@ -346,7 +346,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
     let state = shared.engine.state();
     let vms_dir = shared.records.root().to_owned();
     let failed = |e| AgentError::Io(vms_dir.clone(), e);
-    let is_local = |id: u64| state.vms.get(VmId(id)).is_some_and(|vm| vm.power.node == Some(shared.options.node));
+    let is_local = |id: u64| state.vms.get(VmId(id)).is_some_and(|vm| vm.power.is_on(shared.options.node));
     let mut known = Vec::new();
     let mut recorded = BTreeSet::new();
     for vm in shared.records.vms().map_err(failed)? {

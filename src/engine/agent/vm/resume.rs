@@ -125,7 +125,7 @@ async fn check_disks(volumes: &Volumes, vm: &Vm, from: &Resume) -> Result<()> {
     if from.cause != ResumeCause::Suspend {
         return Ok(());
     }
-    for plug in vm.devices.plugs.iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
+    for plug in vm.devices.plugs().iter().filter(|plug| plug.volume().is_some()).map(Some).chain([None]) {
         let place = volumes.readable(DiskKey::of(vm.id, plug.and_then(|plug| plug.volume()))).await?;
         let changes =
             volumes.driver(&place).changes(&place, from.snapshot, None).await.map_err(VolumeError::unfinished)?;

@@ -206,11 +206,14 @@ async fn prepare_machine(
 pub(super) fn plan(shared: &AgentShared, state: &State, vm: &Vm, lease_epoch: u64) -> Result<StartPlan, StartError> {
     let link_settings = |pool: &Pool| network::link_settings(&shared.network, state, pool);
     let devices = devices::plan(state, vm, &shared.options, link_settings).map_err(StartError::PlanDevices)?;
-    let fence =
-        if vm.power.run.fenced { Some(shared.lease.fence(lease_epoch).map_err(StartError::PlanFence)?) } else { None };
+    let fence = if vm.power.run().fenced {
+        Some(shared.lease.fence(lease_epoch).map_err(StartError::PlanFence)?)
+    } else {
+        None
+    };
     let machine = LaunchSpec {
         vm: vm.id.0,
-        generation: vm.power.generation,
+        generation: vm.power.generation(),
         uuid: vm.uuid(state),
         generation_id: generation_id(vm, state),
         has_qemu_ga_port: has_foreign_guest_devices(vm),
@@ -223,9 +226,9 @@ pub(super) fn plan(shared: &AgentShared, state: &State, vm: &Vm, lease_epoch: u6
         is_incoming: false,
         is_resumed: false,
         template: None,
-        migration_epoch: vm.power.run.migration_epoch,
+        migration_epoch: vm.power.run().migration_epoch,
         devices: Devices { layout: vm.devices().layout, list: Vec::new() },
-        run_dir: shared.records.run_dir(vm.id.0, vm.power.generation),
+        run_dir: shared.records.run_dir(vm.id.0, vm.power.generation()),
         run_as: shared.host.guest_ids(vm.id.0),
         cgroups: Vec::new(),
         fence,

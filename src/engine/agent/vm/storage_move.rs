@@ -114,7 +114,7 @@ impl Mover<'_> {
         }
         // Older rules do not record the pause.
         if (was_paused || self.moving.phase == MovePhase::Switched)
-            && self.vm.power.run.has_any_agent()
+            && self.vm.power.run().has_any_agent()
             && let Some(instance) = instance
             && instance.vcpu_state().await == Ok(VcpuState::Running)
         {
@@ -128,7 +128,7 @@ impl Mover<'_> {
         self.shared.engine.sync().await?;
         let vm = self.shared.volumes.vm(self.vm.id)?;
         let is_same = |now: &StorageMove| now.copy == self.moving.copy && now.phase == self.moving.phase;
-        if vm.operations.storage_move().is_some_and(is_same) && vm.power.node == Some(self.shared.options.node) {
+        if vm.operations.storage_move().is_some_and(is_same) && vm.power.is_on(self.shared.options.node) {
             return Ok(());
         }
         Err(Refusal::stale("the move has gone on").into())

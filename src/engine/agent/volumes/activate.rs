@@ -51,7 +51,7 @@ impl Volumes {
         self.record_layers(&volume).await?;
         // The target of its last migration may have been lost before it got to this.
         if volume.is_in_shared_directory() {
-            volume.confirm_tpm(vm.power.run.migration_epoch).await?;
+            volume.confirm_tpm(vm.power.run().migration_epoch).await?;
         }
         self.discard(&volume).await?;
         let source = self.driver(&volume).activate(&volume, Access::Exclusive { bytes }).await?;

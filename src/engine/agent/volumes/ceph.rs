@@ -81,8 +81,8 @@ impl Volumes {
         }
         self.engine.sync().await?;
         let current = self.vm(vm.id)?;
-        if current.power.generation == vm.power.generation
-            && [current.power.node, current.operations.migration_target()].contains(&Some(self.node))
+        if current.power.generation() == vm.power.generation()
+            && [current.power.node(), current.operations.migration_target()].contains(&Some(self.node))
         {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl Volumes {
 
     /// Follows a VM that has left this node. A record that stays costs only an entry in Ceph's blocklist.
     pub(crate) async fn forget_writers(&self, id: VmId) {
-        let Some(vm) = self.vm(id).ok().filter(|vm| vm.power.node != Some(self.node)) else { return };
+        let Some(vm) = self.vm(id).ok().filter(|vm| !vm.power.is_on(self.node)) else { return };
         for volume in self.in_ceph(&vm).unwrap_or_default() {
             // A volume that has passed to another VM on this node has that process in its records.
             let _writer = self.lock(volume.key()).await;

@@ -28,7 +28,7 @@ impl Volumes {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         // No other node takes over a guest that runs without a fence, and its I/O must not wait for a lease.
-        let stays = is_live && self.vm(volume.vm).is_ok_and(|vm| !vm.power.run.fenced);
+        let stays = is_live && self.vm(volume.vm).is_ok_and(|vm| !vm.power.run().fenced);
         let result = if stays { work.await } else { self.as_writer(volume, work).await };
         if result.as_ref().is_err_and(|error| !error.is_unfinished()) {
             // Storage that was unmounted meanwhile looks like missing files.

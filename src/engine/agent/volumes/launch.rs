@@ -17,7 +17,7 @@ const DISK_START_BYTES: usize = 1 << 20;
 
 /// The first use of an image in a pool can take longer than a whole start may.
 pub(crate) async fn prepare_image(volumes: &Volumes, vm: &Vm) -> Result<(), HypervisorError> {
-    if vm.boot.image.is_none() || vm.volume.contents == Contents::Present {
+    if vm.boot.image().is_none() || *vm.volume.contents() == Contents::Present {
         return Ok(());
     }
     let volume = volumes.reach(&vm.disk()).boxed().await.map_err(start_error)?;

@@ -140,7 +140,7 @@ impl Volumes {
     }
 
     pub(crate) async fn report(&self, vm: &Vm, what: VmReport) -> Result<()> {
-        Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.power.generation, report: what }])
+        Ok(report(&self.engine, &[Command::VmReport { vm: vm.id, generation: vm.power.generation(), report: what }])
             .await?)
     }
 

@@ -86,12 +86,12 @@ async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) 
     let condition = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() };
     let state = store.engine.state();
     let waiting =
-        state.vms.on_node(store.node).filter(|vm| vm.power.actual == ActualState::Starting && vm.uses_image(image));
+        state.vms.on_node(store.node).filter(|vm| vm.power.actual() == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
         .filter(|vm| !condition.is_shown_by(vm))
         .map(|vm| {
             let report = condition.report(state.rules());
-            Command::VmReport { vm: vm.id, generation: vm.power.generation, report }
+            Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }
         })
         .collect();
     drop(state);

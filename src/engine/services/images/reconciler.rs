@@ -124,7 +124,7 @@ impl ImageStore {
         // A VM with a shared disk may fail over to this node when the only other copy of its image is lost.
         let storage = state.nodes.get(self.node).and_then(|node| node.platform.shared_storage.as_ref());
         let is_shared = |vm: &&Arc<Vm>| {
-            storage.is_some() && vm.volume.shared_storage.as_ref() == storage
+            storage.is_some() && vm.volume.shared_storage() == storage
                 || vm.volume.is_on_ceph() && vm.spec.cdrom.is_some()
         };
         let has_shared = storage.is_some() || state.storages.iter().next().is_some();

@@ -168,7 +168,7 @@ pub struct VmOperations {
     running: Vec<Operation>,
     /// Those that have ended in this transition, each with its error. Storing the VM moves them to [`Operations`].
     ended: Vec<(OperationId, Option<Arc<str>>)>,
-    pub last: LastOutcomes,
+    pub(crate) last: LastOutcomes,
 }
 
 /// The outcomes that a VM's status shows until the next request of their kind.
@@ -182,6 +182,10 @@ pub struct LastOutcomes {
 }
 
 impl VmOperations {
+    pub fn last_outcomes(&self) -> &LastOutcomes {
+        &self.last
+    }
+
     pub(crate) fn new(mut running: Vec<Operation>, last: LastOutcomes) -> VmOperations {
         running.sort_by_key(|operation| operation.work.kind());
         VmOperations { running, ended: Vec::new(), last }

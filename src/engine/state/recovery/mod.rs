@@ -206,17 +206,35 @@ impl VmOperations {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveryState {
     /// One for each plan that saves it.
-    pub backups: Vec<BackupRecord>,
-    pub record: Option<Arc<RecoveryRecord>>,
+    pub(crate) backups: Vec<BackupRecord>,
+    pub(crate) record: Option<Arc<RecoveryRecord>>,
     /// Oldest first.
-    pub abandoned: Vec<AbandonedPeriod>,
+    pub(crate) abandoned: Vec<AbandonedPeriod>,
     /// The deleted VM that it was restored from, under that VM's name.
-    pub predecessor: Option<Arc<Predecessor>>,
+    pub(crate) predecessor: Option<Arc<Predecessor>>,
     /// It has left a plan that had saved it.
-    pub has_left_plan: bool,
+    pub(crate) has_left_plan: bool,
 }
 
 impl RecoveryState {
+    pub fn record(&self) -> Option<&RecoveryRecord> {
+        self.record.as_deref()
+    }
+
+    /// True if a backup plan has a record of the VM.
+    pub fn is_in_plan(&self) -> bool {
+        !self.backups.is_empty()
+    }
+
+    pub fn has_left_plan(&self) -> bool {
+        self.has_left_plan
+    }
+
+    /// True if the VM was restored from a deleted VM, under the same name.
+    pub fn has_predecessor(&self) -> bool {
+        self.predecessor.is_some()
+    }
+
     /// True while it is being recovered, or `ha=restore` is about to do that.
     pub fn awaits_recovery(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.outcome == Outcome::Pending)

@@ -125,24 +125,24 @@ pub(super) fn check_image_change(images: &Images, vm: &Vm, image: &str) -> Resul
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Boot {
     /// The disk image that it boots from, pinned when it was created. None for a kernel image.
-    pub image: Option<Arc<DiskImage>>,
+    pub(crate) image: Option<Arc<DiskImage>>,
     /// The name of that image, once `set image=` has given a container's VM another. A VM that a restore has created
     /// has a text that is no image's name.
-    pub first_image: Option<Arc<str>>,
+    pub(crate) first_image: Option<Arc<str>>,
     /// The hash of the image in the first partition of a container's disk, if a restore has brought another than
     /// `image`. It comes from the backup, so only the guest may use it.
-    pub restored_system: Option<Arc<str>>,
+    pub(crate) restored_system: Option<Arc<str>>,
     /// The last two images with which a container's service has run well, the newest first.
-    pub good_images: Vec<String>,
+    pub(crate) good_images: Vec<String>,
     /// None until a container's entry point has run.
-    pub last_boot: Option<Arc<LastBoot>>,
+    pub(crate) last_boot: Option<Arc<LastBoot>>,
     /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
-    pub userdata: Option<Arc<str>>,
+    pub(crate) userdata: Option<Arc<str>>,
     /// None if it comes from the VM's number; see [`Vm::instance_id()`].
-    pub instance_id: Option<Arc<str>>,
+    pub(crate) instance_id: Option<Arc<str>>,
     /// Its default UUID comes from its identity. That of an older VM comes from its number alone.
-    pub has_unique_uuid: bool,
-    pub ssh_key_changes: Option<Arc<SshKeyChanges>>,
+    pub(crate) has_unique_uuid: bool,
+    pub(crate) ssh_key_changes: Option<Arc<SshKeyChanges>>,
 }
 
 impl Vm {
@@ -173,6 +173,22 @@ impl Vm {
 }
 
 impl Boot {
+    pub fn image(&self) -> Option<&Arc<DiskImage>> {
+        self.image.as_ref()
+    }
+
+    pub fn first_image(&self) -> Option<&str> {
+        self.first_image.as_deref()
+    }
+
+    pub fn userdata(&self) -> Option<&Arc<str>> {
+        self.userdata.as_ref()
+    }
+
+    pub fn ssh_key_changes(&self) -> Option<&SshKeyChanges> {
+        self.ssh_key_changes.as_deref()
+    }
+
     pub fn is_container(&self) -> bool {
         self.image.as_ref().is_some_and(|image| image.format == DiskFormat::Oci)
     }

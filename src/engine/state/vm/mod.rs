@@ -147,7 +147,7 @@ words!(
     }
 );
 
-/// A virtual machine: an immutable value, made of parts.
+/// A virtual machine: an immutable value, made of parts. Other crates read a part through its queries.
 ///
 /// What concerns one part is a method of that part. `Vm` has only the queries that span parts and that several features
 /// share, and [`VmDraft`] has such transitions. The rest are functions in the module of their feature.

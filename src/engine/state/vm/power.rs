@@ -7,22 +7,22 @@ use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Power {
-    pub desired: DesiredState,
-    pub actual: ActualState,
+    pub(crate) desired: DesiredState,
+    pub(crate) actual: ActualState,
     /// The number of starts so far.
-    pub generation: u64,
+    pub(crate) generation: u64,
     /// Its current or last node. None if it was never started, is waiting, or was unassigned by a drain.
-    pub node: Option<NodeId>,
+    pub(crate) node: Option<NodeId>,
     /// Why it is on its node, or has none. None before its first start.
-    pub placement_reason: Option<Arc<str>>,
-    pub run: Run,
+    pub(crate) placement_reason: Option<Arc<str>>,
+    pub(crate) run: Run,
     /// The memory that its next start loads.
-    pub resume: Option<Resume>,
-    pub retries: Retries,
+    pub(crate) resume: Option<Resume>,
+    pub(crate) retries: Retries,
     /// The last result of its checks; see [`crate::Vm::health`].
-    pub health: Option<Arc<VmHealth>>,
+    pub(crate) health: Option<Arc<VmHealth>>,
     /// The last error.
-    pub error: Option<VmError>,
+    pub(crate) error: Option<VmError>,
 }
 
 impl Power {
@@ -40,6 +40,70 @@ impl Power {
             health: None,
             error: None,
         }
+    }
+
+    pub fn desired(&self) -> DesiredState {
+        self.desired
+    }
+
+    pub fn actual(&self) -> ActualState {
+        self.actual
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    pub fn placement_reason(&self) -> Option<&str> {
+        self.placement_reason.as_deref()
+    }
+
+    pub fn run(&self) -> &Run {
+        &self.run
+    }
+
+    pub fn resume(&self) -> Option<&Resume> {
+        self.resume.as_ref()
+    }
+
+    pub fn retries(&self) -> &Retries {
+        &self.retries
+    }
+
+    pub fn last_health(&self) -> Option<&VmHealth> {
+        self.health.as_deref()
+    }
+
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
+    /// True if the VM is placed on this node, whether it runs or not.
+    pub fn is_on(&self, node: NodeId) -> bool {
+        self.node == Some(node)
+    }
+
+    /// The node that has, or may have, the VM's process.
+    pub fn active_node(&self) -> Option<NodeId> {
+        self.node.filter(|_| self.is_active())
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.actual == ActualState::Running
+    }
+
+    /// True from the moment that a user asks for the deletion.
+    pub fn is_to_be_deleted(&self) -> bool {
+        self.desired == DesiredState::Deleted
+    }
+
+    /// True if Blixard's own guest agent has responded.
+    pub fn is_guest_ready(&self) -> bool {
+        self.run.guest_ready
     }
 
     /// True if it has, or may have, a process.

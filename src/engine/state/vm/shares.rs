@@ -14,9 +14,19 @@ const PATH_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
-    pub awaited: Vec<String>,
+    pub(crate) awaited: Vec<String>,
     /// Given up by a user. The VM's node has yet to remove the guest's own record.
-    pub ended: Vec<String>,
+    pub(crate) ended: Vec<String>,
+}
+
+impl Shares {
+    pub fn awaited(&self) -> &[String] {
+        &self.awaited
+    }
+
+    pub fn ended(&self) -> &[String] {
+        &self.ended
+    }
 }
 
 /// Returns the path without repeated or trailing slashes.

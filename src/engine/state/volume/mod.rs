@@ -31,28 +31,28 @@ use std::sync::Arc;
 /// The volume of a VM's disk. Its size is the VM's `disk=`, and a VM without one has the default value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Volume {
-    pub id: DiskId,
-    pub contents: Contents,
+    pub(crate) id: DiskId,
+    pub(crate) contents: Contents,
     /// The id on the label of the copy that a search has adopted. The node that has it relabels it with `id`.
-    pub found_as: Option<DiskId>,
+    pub(crate) found_as: Option<DiskId>,
     /// The id of the shared storage that holds it; None for a local disk.
-    pub shared_storage: Option<Arc<str>>,
+    pub(crate) shared_storage: Option<Arc<str>>,
     /// True if it was written whole, and so needs no image under it.
-    pub is_self_contained: bool,
+    pub(crate) is_self_contained: bool,
     /// True from its creation as a clone until it has been copied. It stays true if the copy fails.
-    pub is_unfinished_clone: bool,
+    pub(crate) is_unfinished_clone: bool,
     /// Counts as a snapshot while it is being cloned, for the layer that it will share with other forks.
-    pub reserved_bytes: u64,
+    pub(crate) reserved_bytes: u64,
     /// Oldest first.
     pub snapshots: Vec<Snapshot>,
     /// The last [`Snapshot::number`] that was given out.
     pub last_snapshot_number: u32,
     /// The highest snapshot id so far, once snapshots have been found that are newer than the log.
-    pub last_snapshot_id: Option<SnapshotId>,
+    pub(crate) last_snapshot_id: Option<SnapshotId>,
     /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
     pub last_scheduled_ms: u64,
     /// The timestamp of its last revert, restore or write; 0 if none. See [`crate::vm::generation_id`].
-    pub replaced_at: u64,
+    pub(crate) replaced_at: u64,
 }
 
 /// Identifies the authoritative copy of a VM's volume. A later one compares greater.
@@ -93,6 +93,26 @@ pub enum Contents {
 }
 
 impl Volume {
+    pub fn id(&self) -> DiskId {
+        self.id
+    }
+
+    pub fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    pub fn shared_storage(&self) -> Option<&Arc<str>> {
+        self.shared_storage.as_ref()
+    }
+
+    pub fn is_unfinished_clone(&self) -> bool {
+        self.is_unfinished_clone
+    }
+
+    pub fn is_shared(&self) -> bool {
+        self.shared_storage.is_some()
+    }
+
     /// The search for it, if no node is known to have it.
     pub fn search(&self) -> Option<&Search> {
         self.contents.search()

@@ -56,14 +56,14 @@ impl DiskVersion {
             });
         }
         volume.check_usable().and(volume.check_idle()).and(state.check_volume_unused(volume))?;
-        let generation = volume.vm.and_then(|vm| state.vms.get(vm)).map(|vm| vm.power.generation);
+        let generation = volume.vm.and_then(|vm| state.vms.get(vm)).map(|vm| vm.power.generation());
         Ok(DiskVersion { disk: volume.copy, generation, version: volume.version })
     }
 
     fn of_root(vm: &Vm) -> Result<DiskVersion, Refusal> {
-        let generation = Some(vm.power.generation).filter(|_| vm.operations.disk_move().is_none());
+        let generation = Some(vm.power.generation()).filter(|_| vm.operations.disk_move().is_none());
         if generation.is_some() && vm.power.is_active() {
-            let (id, actual) = (vm.id, vm.power.actual);
+            let (id, actual) = (vm.id, vm.power.actual());
             return Err(Refusal::busy(message!(
                 "vm ",
                 id,
@@ -77,7 +77,7 @@ impl DiskVersion {
                 " is busy: its disk is being written; wait for the write to finish"
             )));
         }
-        Ok(DiskVersion { disk: vm.volume.id, generation, version: 0 })
+        Ok(DiskVersion { disk: vm.volume.id(), generation, version: 0 })
     }
 }
 

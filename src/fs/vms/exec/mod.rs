@@ -101,7 +101,7 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
 /// write finds out whether the session exists.
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vms.get(VmId(scope.object))?;
-    let exists = match vm.power.node {
+    let exists = match vm.power.node() {
         // A VM that restarts is `starting` already while its old guest shuts down, and still uses its sessions.
         Some(node) if node != scope.server.node() => vm.power.is_active(),
         _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),

@@ -96,7 +96,7 @@ async fn start(open: &OpenContext, starter: Starter, line: Bytes) -> Result<(Str
     let awake = timeout(WAKE_TIMEOUT, open.server.host().keep_awake(vm)).await.map_err(still_waking)??;
     let state = open.server.state();
     // A guest that shuts down waits briefly for a share that it has lost. In a restart, its VM is `starting` by then.
-    let actual = state.vms.get(vm).map(|vm| vm.power.actual);
+    let actual = state.vms.get(vm).map(|vm| vm.power.actual());
     let may_be_shutting_down = matches!(actual, Some(ActualState::Stopping | ActualState::Starting));
     if !(may_be_shutting_down && request.is_share()) {
         check_ready(&state, vm)?;
@@ -116,8 +116,8 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vms.get(id).ok_or_else(gone)?;
     let verb = |verb: &str| Message::write(format!("vms/{id}/ctl"), verb);
     let off = |state: &str| Err(Refusal::busy(message!("VM ", id, " {state}; start it with ", verb("start"))));
-    match vm.power.actual {
-        ActualState::Running if vm.power.run.has_any_agent() => Ok(()),
+    match vm.power.actual() {
+        ActualState::Running if vm.power.run().has_any_agent() => Ok(()),
         ActualState::Running | ActualState::Starting => Err(Refusal::busy(message!(
             "no guest agent has answered in VM ",
             id,
@@ -146,7 +146,7 @@ async fn start_local(
     }
     spec.check_size()?;
     let current = open.server.state().vms.get(vm).cloned().ok_or_else(gone)?;
-    let (guest, class) = if current.power.run.has_qemu_ga {
+    let (guest, class) = if current.power.run().has_qemu_ga {
         if request.is_copy() {
             return Err(no_exact_copies(vm));
         }
@@ -182,7 +182,7 @@ async fn start_local(
 
 /// True if the guest from before a restart still runs. Fails if the VM is booting instead.
 async fn is_restarting(open: &OpenContext, vm: VmId) -> Result<bool, Refusal> {
-    let is_starting = || open.server.state().vms.get(vm).is_some_and(|vm| vm.power.actual == ActualState::Starting);
+    let is_starting = || open.server.state().vms.get(vm).is_some_and(|vm| vm.power.actual() == ActualState::Starting);
     if !is_starting() {
         return Ok(false);
     }

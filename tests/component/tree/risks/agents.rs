@@ -116,7 +116,7 @@ impl Scene {
             let is_live =
                 |node: Option<NodeId>| node.and_then(|id| state.nodes.get(id)).is_some_and(|node| node.is_live());
             let mut volumes = state.volumes.iter().filter(|volume| is_live(volume.target().or(volume.node)));
-            let mut vms = state.vms.iter().filter(|vm| is_live(vm.power.node));
+            let mut vms = state.vms.iter().filter(|vm| is_live(vm.power.node()));
             if let Some((volume, work)) = volumes.find_map(|volume| Some((volume, volume.work.as_ref()?.id))) {
                 let report = match volume.awaits_old_disk() {
                     true => VolumeReport::Kept { work, layers: Vec::new() },
@@ -137,8 +137,11 @@ impl Scene {
     }
 
     async fn report_vm(&mut self, vm: &Vm, report: VmReport) {
-        self.report(vm.power.node.unwrap(), Command::VmReport { vm: vm.id, generation: vm.power.generation, report })
-            .await;
+        self.report(
+            vm.power.node().unwrap(),
+            Command::VmReport { vm: vm.id, generation: vm.power.generation(), report },
+        )
+        .await;
     }
 
     async fn report_volume(&mut self, volume: &NamedVolume, report: VolumeReport) {
@@ -338,7 +341,7 @@ impl Scene {
 }
 
 fn next_report(vm: &Vm) -> Option<VmReport> {
-    if vm.power.actual == ActualState::Stopping {
+    if vm.power.actual() == ActualState::Stopping {
         return Some(VmReport::Ended);
     }
     if let Some(job) = vm.operations.disk_job() {
@@ -353,12 +356,12 @@ fn next_report(vm: &Vm) -> Option<VmReport> {
         };
         return Some(VmReport::DiskJob { job, outcome, operation: operation.id });
     }
-    let settings = vm.power.run.device_round.map(|round| DeviceChange::Settings { round });
-    let change = vm.devices.plugs.iter().find_map(|plug| plug.pending_change()).or(settings);
-    match vm.power.actual {
+    let settings = vm.power.run().device_round.map(|round| DeviceChange::Settings { round });
+    let change = vm.devices.plugs().iter().find_map(|plug| plug.pending_change()).or(settings);
+    match vm.power.actual() {
         ActualState::Deleting => Some(VmReport::Removed),
         ActualState::Starting => Some(VmReport::Started { pid: 7 }),
-        ActualState::Running if vm.power.run.hardware.is_none() => {
+        ActualState::Running if vm.power.run().hardware.is_none() => {
             let [accelerator, machine_type, cpu_model] = ["kvm", "q35-7", "Nehalem"].map(str::to_owned);
             let hardware = VirtualHardware { accelerator, machine_type, cpu_model, cpu_features: Default::default() };
             Some(VmReport::Hardware(hardware.into()))

@@ -161,9 +161,9 @@ impl RecoveryOracle {
 
     fn follow_vm(&mut self, step: Step<'_>, old: &Vm, new: &Vm) {
         self.follow_undo(step, old, new);
-        if let Some(record) = &new.recovery.record
+        if let Some(record) = new.recovery.record()
             && let Outcome::Done { backup, .. } = &record.outcome
-            && old.recovery.record.as_ref().is_none_or(|earlier| earlier.outcome != record.outcome)
+            && old.recovery.record().is_none_or(|earlier| earlier.outcome != record.outcome)
         {
             self.check_commit(step, old, new, record.node, backup.as_ref());
             self.pending.remove(&new.id);
@@ -269,7 +269,7 @@ impl RecoveryOracle {
     fn supersede(&mut self, step: Step<'_>, old: &Vm, from: NodeId) {
         let was_stated_falsely = self.false_statements.contains(&(from, old.id));
         let superseded = Superseded { seq: step.after.seq(), was_stated_falsely };
-        self.superseded.insert((old.id.0, host(from)), (old.power.generation, superseded));
+        self.superseded.insert((old.id.0, host(from)), (old.power.generation(), superseded));
         if let Some(process) = step.world.vms().of_vm(host(from), old.id.0) {
             process.update_quietly(|status| status.superseded = Some(superseded));
             self.counts.superseded += u64::from(process.is_excused() && process.is_executing());

@@ -56,6 +56,6 @@ impl RecoveryOracle {
         if let Some(write) = disks.newest(&kept.disk(before)) {
             disks.expect(&new.disk(), write);
         }
-        self.restored_disks.insert((new.disk().key, new.volume.id.since));
+        self.restored_disks.insert((new.disk().key, new.volume.id().since));
     }
 }

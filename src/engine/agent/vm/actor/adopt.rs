@@ -46,7 +46,7 @@ impl VmActor {
             // Its guest has not run, and may be partly loaded.
             Ok(Some(record))
                 if record.machine.is_resumed
-                    && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.power.resume.is_some()) =>
+                    && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.power.resume().is_some()) =>
             {
                 (record.process, SearchScope::Everywhere)
             }
@@ -113,18 +113,19 @@ impl VmActor {
     /// Is the VM about to start on this node?
     fn is_starting_here(&self) -> bool {
         let state = self.shared.engine.state();
-        state.vms.get(self.id).is_some_and(|vm| {
-            vm.power.actual == ActualState::Starting && vm.power.node == Some(self.shared.options.node)
-        })
+        state
+            .vms
+            .get(self.id)
+            .is_some_and(|vm| vm.power.actual() == ActualState::Starting && vm.power.is_on(self.shared.options.node))
     }
 
     /// Should this generation keep running on this node?
     pub(super) fn should_keep_running(&self, generation: u64) -> bool {
         let state = self.shared.engine.state();
         let is_active = |vm: &Arc<Vm>| {
-            matches!(vm.power.actual, ActualState::Starting | ActualState::Running | ActualState::Paused)
+            matches!(vm.power.actual(), ActualState::Starting | ActualState::Running | ActualState::Paused)
         };
-        let is_local = |vm: &Arc<Vm>| vm.power.node == Some(self.shared.options.node);
-        state.vms.get(self.id).is_some_and(|vm| vm.power.generation == generation && is_active(vm) && is_local(vm))
+        let is_local = |vm: &Arc<Vm>| vm.power.is_on(self.shared.options.node);
+        state.vms.get(self.id).is_some_and(|vm| vm.power.generation() == generation && is_active(vm) && is_local(vm))
     }
 }

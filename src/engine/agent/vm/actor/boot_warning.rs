@@ -2,7 +2,7 @@
 
 use super::VmActor;
 use blixard_engine_hypervisor::BootWarning;
-use blixard_engine_state::{ActualState, Vm};
+use blixard_engine_state::Vm;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::time::Duration;
@@ -13,13 +13,13 @@ const SHOWN_TIME_MIN: Duration = Duration::from_secs(2);
 impl VmActor {
     /// Resolves with the error to set, which is empty once the warning no longer holds.
     pub(super) fn next_boot_warning(&self, vm: &Vm) -> BoxFuture<'static, &'static str> {
-        let is_booting = vm.power.actual == ActualState::Running && !vm.power.run.has_any_agent();
+        let is_booting = vm.power.is_running() && !vm.power.run().has_any_agent();
         // A condition is more urgent, and its step would keep setting it again.
         let may_warn = vm.boot.has_firmware() && is_booting && vm.power.condition().is_none();
-        let owned = self.owned.as_ref().filter(|owned| may_warn && owned.generation == vm.power.generation);
+        let owned = self.owned.as_ref().filter(|owned| may_warn && owned.generation == vm.power.generation());
         let Some(owned) = owned else { return std::future::pending().boxed() };
         let instance = owned.instance.clone();
-        let shown = BootWarning::ALL.into_iter().find(|warning| vm.power.error.as_deref() == Some(warning.message()));
+        let shown = BootWarning::ALL.into_iter().find(|warning| vm.power.error() == Some(warning.message()));
         Box::pin(async move {
             if shown.is_some() {
                 tokio::time::sleep(SHOWN_TIME_MIN).await;

@@ -57,7 +57,7 @@ impl VmActor {
             self.set_error(message).await?;
         }
         if let Some(report) = report {
-            self.report(vm.power.generation, report).await?;
+            self.report(vm.power.generation(), report).await?;
         }
         (self.owned, self.unreported_exit) = (None, None);
         remove_record(&self.shared, self.id.0);
@@ -68,7 +68,7 @@ impl VmActor {
     /// Deletes the VM. Removal is reported only when nothing of it is left, because that frees its address for reuse.
     pub(super) async fn remove(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let Err(error) = remove(&self.shared, self.id.0).await else {
-            return self.report(vm.power.generation, VmReport::Removed).await;
+            return self.report(vm.power.generation(), VmReport::Removed).await;
         };
         match error {
             RemoveError::Process(error) => self.set_kill_error(error).await?,

@@ -22,17 +22,17 @@ impl VmActor {
     /// guest again.
     pub(super) fn follow_cloud_init(&mut self, vm: &Vm) {
         let Some(owned) = &mut self.owned else { return };
-        let round = vm.boot.ssh_key_changes.as_ref().map_or(0, |changes| changes.round);
+        let round = vm.boot.ssh_key_changes().map_or(0, |changes| changes.round);
         if std::mem::replace(&mut owned.ssh_key_round, round) != round {
             owned.follower = None;
         }
         if vm.boot.has_firmware()
-            && vm.power.run.guest_ready
-            && owned.generation == vm.power.generation
+            && vm.power.is_guest_ready()
+            && owned.generation == vm.power.generation()
             && owned.follower.is_none()
         {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
-            let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.power.generation };
+            let follower = CloudInitFollower { shared, instance, vm: vm.id, generation: vm.power.generation() };
             owned.follower = Some(Arc::new(CLOUD_INIT.link(follower.run())));
         }
     }
@@ -78,7 +78,7 @@ impl CloudInitFollower {
 
     async fn apply_ssh_keys(&self, guest: Option<&GuestClient>) -> Result<(), String> {
         let Some(vm) = self.shared.engine.state().vms.get(self.vm).cloned() else { return Ok(()) };
-        let Some(changes) = &vm.boot.ssh_key_changes else { return Ok(()) };
+        let Some(changes) = vm.boot.ssh_key_changes() else { return Ok(()) };
         let applied = match guest {
             Some(guest) => ssh_keys::apply(guest, &vm.spec.ssh_keys, &changes.removed).await,
             None => Ok(()),

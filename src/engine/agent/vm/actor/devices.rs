@@ -24,7 +24,7 @@ impl VmActor {
         if problems.is_empty() {
             return self.wait(vm, stop, std::future::pending()).await;
         }
-        self.report(vm.power.generation, VmReport::Failed { message: problems.join("; "), may_retry: false }).await
+        self.report(vm.power.generation(), VmReport::Failed { message: problems.join("; "), may_retry: false }).await
     }
 
     /// Makes a change and reports it. Without one, restores the devices that the VM should have.
@@ -40,7 +40,7 @@ impl VmActor {
         let result = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
-            () = self.wait_until(|_| !self.should_keep_running(vm.power.generation)) => return Ok(()),
+            () = self.wait_until(|_| !self.should_keep_running(vm.power.generation())) => return Ok(()),
             result = timeout(CHANGE_TIMEOUT, work) => result,
         };
         let Some(owned) = &mut self.owned else { return Ok(()) };
@@ -59,7 +59,7 @@ impl VmActor {
             }
         };
         owned.has_devices = false;
-        self.report(vm.power.generation, VmReport::Device { change, error }).await
+        self.report(vm.power.generation(), VmReport::Device { change, error }).await
     }
 
     /// See [`LiveVm::catch_up`].
@@ -80,7 +80,7 @@ impl VmActor {
             (Some(due), _) => tokio::time::sleep_until(*due).boxed(),
             _ if owned.awaits_image => self.until_images_arrive(vm).boxed(),
             (None, Some(hot_plug))
-                if owned.has_devices && vm.devices.plugs.iter().all(|plug| plug.phase == PlugPhase::Present) =>
+                if owned.has_devices && vm.devices.plugs().iter().all(|plug| plug.phase == PlugPhase::Present) =>
             {
                 // A guest that keeps ejecting a device must not keep a core busy.
                 hot_plug.ejected().then(|()| tokio::time::sleep(VM_RETRY_DELAY)).boxed()

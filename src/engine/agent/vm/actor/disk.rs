@@ -14,7 +14,7 @@ impl VmActor {
         let Some(disk_move) = vm.operations.disk_move() else { return Ok(()) };
         let is_cancelled = |vm: &Vm| {
             vm.operations.disk_move() != Some(disk_move)
-                || matches!(vm.power.actual, ActualState::Stopping | ActualState::Deleting)
+                || matches!(vm.power.actual(), ActualState::Stopping | ActualState::Deleting)
         };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -23,7 +23,7 @@ impl VmActor {
         }
         // The VM may have been restarted meanwhile.
         let generation =
-            self.shared.engine.state().vms.get(self.id).map_or(vm.power.generation, |vm| vm.power.generation);
+            self.shared.engine.state().vms.get(self.id).map_or(vm.power.generation(), |vm| vm.power.generation());
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
         self.confirm_disk().await
     }
@@ -77,8 +77,13 @@ impl VmActor {
             if let Some(reason) = retry.reason_to_show(&reason) {
                 let reason =
                     format!("{reason}; to run the vm where its disk is, undrain that node, then stop and start the vm");
-                let generation =
-                    self.shared.engine.state().vms.get(self.id).map_or(vm.power.generation, |vm| vm.power.generation);
+                let generation = self
+                    .shared
+                    .engine
+                    .state()
+                    .vms
+                    .get(self.id)
+                    .map_or(vm.power.generation(), |vm| vm.power.generation());
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;
             }
             retry.pause().await;

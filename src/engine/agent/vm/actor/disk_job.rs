@@ -44,7 +44,7 @@ impl VmActor {
         }
         match result {
             _ if stop.is_cancelled() => return Ok(()),
-            Some(Ok(report)) => self.report(vm.power.generation, report).await?,
+            Some(Ok(report)) => self.report(vm.power.generation(), report).await?,
             Some(Err(error)) => return self.await_disk_job_retry(job, operation, error, stop).await,
             None => {}
         }
@@ -73,13 +73,13 @@ impl VmActor {
         blixard_util::warn!(vm = %self.id, %job, %error, "the disk job was interrupted; retrying");
         let Some(vm) = self.still_at(job, operation) else { return Ok(()) };
         // The start waits for the job, which another node may be able to do.
-        if vm.power.actual == ActualState::Starting && error.is_unreachable() && operation.id.is_some() {
+        if vm.power.actual() == ActualState::Starting && error.is_unreachable() && operation.id.is_some() {
             return self
-                .report(vm.power.generation, VmReport::Failed { message: error.to_string(), may_retry: true })
+                .report(vm.power.generation(), VmReport::Failed { message: error.to_string(), may_retry: true })
                 .await;
         }
         // Each wait starts the timer of a failed VM's next start anew.
-        let delay = vm.power.retries.due_ms.is_none().then(|| tokio::time::sleep(VM_RETRY_DELAY));
+        let delay = vm.power.retries().due_ms.is_none().then(|| tokio::time::sleep(VM_RETRY_DELAY));
         self.wait(&vm, stop, or_pending(delay)).await
     }
 }

@@ -5,7 +5,7 @@ use super::{VmActor, sleep_until, with_timeout};
 use crate::vm::decide::grace_ms;
 use crate::vm::guest_clock;
 use blixard_engine_hypervisor::{HypervisorError, Instance, VcpuState};
-use blixard_engine_state::{ActualState, Vm, VmReport};
+use blixard_engine_state::{Vm, VmReport};
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ pub(super) fn next_answer(
     owned: &OwnedVm,
     vm: &Vm,
 ) -> Option<Pin<Box<impl Future<Output = Result<Answer, HypervisorError>> + use<>>>> {
-    let is_resumed = vm.power.run.resumed.is_some();
-    let is_unreported = owned.generation == vm.power.generation
-        && !vm.power.run.guest_ready
-        && vm.power.run.pid.is_some()
-        && (!is_resumed || owned.running == VcpuState::Running && vm.power.actual == ActualState::Running);
+    let is_resumed = vm.power.run().resumed.is_some();
+    let is_unreported = owned.generation == vm.power.generation()
+        && !vm.power.is_guest_ready()
+        && vm.power.run().pid.is_some()
+        && (!is_resumed || owned.running == VcpuState::Running && vm.power.is_running());
     let needs_resend = owned.needs_power_down_resend();
     if owned.guest_lost || !(is_unreported || needs_resend) {
         return None;
     }
-    let awaits_qemu_ga = !is_resumed && (needs_resend || !vm.power.run.has_qemu_ga);
+    let awaits_qemu_ga = !is_resumed && (needs_resend || !vm.power.run().has_qemu_ga);
     let instance = owned.instance.clone();
     Some(Box::pin(async move {
         if is_resumed && !needs_resend {
@@ -53,7 +53,7 @@ impl VmActor {
         let Some(owned) = &mut self.owned else { return Ok(()) };
         (owned.resets, owned.power_down_received, owned.follower) = (resets, false, None);
         match owned.generation {
-            generation if generation == vm.power.generation => self.report(generation, VmReport::GuestReset).await,
+            generation if generation == vm.power.generation() => self.report(generation, VmReport::GuestReset).await,
             _ => Ok(()),
         }
     }
@@ -77,7 +77,7 @@ impl VmActor {
             if !needs_resend {
                 self.set_clock(&*instance).await;
             }
-        } else if let Some(resumed) = &vm.power.run.resumed {
+        } else if let Some(resumed) = &vm.power.run().resumed {
             if !needs_resend {
                 return self.refresh_guest(vm, resumed, &*instance).await;
             }

@@ -3,7 +3,7 @@
 use super::VmActor;
 use blixard_engine::condition::Condition;
 use blixard_engine_state::vm::wanted_images;
-use blixard_engine_state::{ActualState, State, Vm, VmReport};
+use blixard_engine_state::{State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
 impl VmActor {
@@ -30,12 +30,12 @@ impl VmActor {
         let mut announced = None;
         loop {
             changes.mark_seen();
-            let Some((image, failure)) = self.awaited_image(&self.shared.engine.state(), vm.power.generation) else {
+            let Some((image, failure)) = self.awaited_image(&self.shared.engine.state(), vm.power.generation()) else {
                 return self.clear_condition().await;
             };
             if let Some(reason) = failure {
                 let message = format!("its image '{image}' has failed: {reason}");
-                return self.report(vm.power.generation, VmReport::Failed { message, may_retry: false }).await;
+                return self.report(vm.power.generation(), VmReport::Failed { message, may_retry: false }).await;
             }
             if announced.as_ref() != Some(&image) {
                 self.set_condition(Condition::FetchingImage { image: image.clone() }).await?;
@@ -50,11 +50,8 @@ impl VmActor {
 
     /// The name of the image that this generation waits for, with its failure.
     fn awaited_image(&self, state: &State, generation: u64) -> Option<(String, Option<String>)> {
-        let vm = state
-            .vms
-            .get(self.id)
-            .filter(|vm| vm.power.generation == generation && vm.power.actual == ActualState::Starting)?;
-        let image = state.image_missing_on(vm, vm.power.node.filter(|node| *node == self.shared.options.node)?)?;
+        let vm = state.vms.get(self.id).filter(|vm| vm.power.is_starting_generation(generation))?;
+        let image = state.image_missing_on(vm, vm.power.node().filter(|node| *node == self.shared.options.node)?)?;
         Some((image.name.clone(), image.failure().map(str::to_owned)))
     }
 }

@@ -30,9 +30,9 @@ impl VmActor {
             Ok(plan) => plan,
             Err(error) => return self.handle_start_error(vm, error, stop).await,
         };
-        let generation = vm.power.generation;
+        let generation = vm.power.generation();
         let cancelled = self.wait_until(move |vm| !vm.power.is_starting_generation(generation));
-        let started = match &vm.power.resume {
+        let started = match vm.power.resume() {
             Some(from) => Box::pin(resume::start(&self.shared, vm, from, template.as_deref(), plan, cancelled)).await,
             None => start(&self.shared, plan, cancelled).await,
         };
@@ -53,7 +53,7 @@ impl VmActor {
 
     /// Cleans up after a start, and reports its failure unless the actor will try the same generation again.
     async fn handle_start_error(&mut self, vm: &Vm, error: StartError, stop: &CancellationToken) -> Result<(), String> {
-        let generation = vm.power.generation;
+        let generation = vm.power.generation();
         // A cancelled start may have left a process. Kill it, or the next step would report an exit while it runs.
         if matches!(error, StartError::Cancelled) {
             return self.clean_up_failed_start(stop).await.map(drop);
@@ -64,7 +64,7 @@ impl VmActor {
             return self.clean_up_failed_start(stop).await.map(drop);
         }
         // A process on another node may still hold the lock of a shared disk.
-        if is_disk_locked(&error) && vm.volume.shared_storage.is_some() {
+        if is_disk_locked(&error) && vm.volume.is_shared() {
             blixard_util::info!(vm = %self.id, %error, "the disk is locked");
             if self.clean_up_failed_start(stop).await? {
                 self.set_condition(Condition::DiskLocked).await?;
@@ -105,7 +105,7 @@ impl VmActor {
         if !state.rules().has_extended_platforms() {
             hardware.cpu_features = Default::default();
         }
-        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.power.run.hardware.as_deref() == Some(&hardware));
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.power.run().hardware.as_deref() == Some(&hardware));
         if is_known || !state.rules().has_platforms() || !self.should_keep_running(*generation) {
             return Ok(());
         }

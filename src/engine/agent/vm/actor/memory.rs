@@ -30,16 +30,17 @@ impl VmActor {
         resumed: &Resume,
         instance: &dyn Instance,
     ) -> Result<(), String> {
-        let running = (vm.power.generation, DesiredState::Running, ActualState::Running);
+        let running = (vm.power.generation(), DesiredState::Running, ActualState::Running);
+        let is_interrupted = |vm: &Vm| (vm.power.generation(), vm.power.desired(), vm.power.actual()) != running;
         let refreshed = tokio::select! {
             biased;
-            () = self.wait_until(|vm| (vm.power.generation, vm.power.desired, vm.power.actual) != running) => return Ok(()),
+            () = self.wait_until(is_interrupted) => return Ok(()),
             refreshed = tokio::time::timeout(REFRESH_TIMEOUT, self.refresh(vm, resumed, instance)) => refreshed,
         };
         match (refreshed.unwrap_or_else(|_| Err("its guest agent does not answer".into())), resumed.cause) {
             (Ok(()), _) => {
                 self.configure_devices(vm, false).await;
-                self.report(vm.power.generation, VmReport::GuestReady).await
+                self.report(vm.power.generation(), VmReport::GuestReady).await
             }
             (Err(error), ResumeCause::Fork(_)) => {
                 self.set_exited(VmExit::Unbootable(format!("the fork cannot get its own identity: {error}")));
@@ -47,9 +48,9 @@ impl VmActor {
             }
             // It was ready when it was saved, and its health checks wait for this report.
             (Err(error), _) => {
-                self.report(vm.power.generation, VmReport::GuestReady).await?;
+                self.report(vm.power.generation(), VmReport::GuestReady).await?;
                 let message = format!("its clock or its random numbers may be stale after the resume: {error}");
-                self.report(vm.power.generation, VmReport::Trouble { message }).await
+                self.report(vm.power.generation(), VmReport::Trouble { message }).await
             }
         }
     }

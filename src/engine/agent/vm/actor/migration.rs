@@ -34,7 +34,7 @@ impl VmActor {
             () = self.until_decided(id) => None,
             reason = outgoing::send(&shared, vm, migration, &*instance, &mut is_handed_over).boxed() => Some(reason),
         };
-        if self.is_in_epoch(vm.power.run.migration_epoch) {
+        if self.is_in_epoch(vm.power.run().migration_epoch) {
             abort(&*instance).await?;
             // This needs no quorum. If it fails, the actor's next step repeats it.
             if !is_handed_over || injected(Mutant::SourceResumesEarly) {
@@ -124,7 +124,7 @@ impl VmActor {
 
     /// Is a process of this migration epoch the VM's own, rather than a stale copy?
     pub(super) fn is_in_epoch(&self, epoch: u64) -> bool {
-        self.shared.engine.state().vms.get(self.id).is_some_and(|vm| vm.power.run.migration_epoch == epoch)
+        self.shared.engine.state().vms.get(self.id).is_some_and(|vm| vm.power.run().migration_epoch == epoch)
     }
 
     async fn until_decided(&self, id: u64) {
@@ -136,7 +136,7 @@ impl VmActor {
         let pending =
             || self.shared.engine.state().vms.get(self.id).filter(|vm| vm.operations.is_in_migration(id)).cloned();
         while let Some(vm) = pending() {
-            self.report(vm.power.generation, VmReport::Migration { id, report: report.clone() }).await?;
+            self.report(vm.power.generation(), VmReport::Migration { id, report: report.clone() }).await?;
         }
         Ok(())
     }

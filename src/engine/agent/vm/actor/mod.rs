@@ -110,7 +110,7 @@ impl VmActor {
                 }
                 VmStep::AwaitPredecessors => {
                     drop(state);
-                    Box::pin(self.await_predecessors(vm.power.generation, &stop)).await?;
+                    Box::pin(self.await_predecessors(vm.power.generation(), &stop)).await?;
                 }
                 VmStep::Start if Box::pin(self.verify_images(&state, &vm)).await => {}
                 VmStep::Start => Box::pin(self.start(state, &vm, lease_epoch, &stop)).await?,
@@ -132,7 +132,7 @@ impl VmActor {
     fn observe(&mut self, state: &State, vm: &Vm) -> Observed {
         let node = self.shared.options.node;
         let has_lease = self.shared.lease.is_held();
-        if vm.power.run.fenced && vm.power.actual == ActualState::Starting {
+        if vm.power.run().fenced && vm.power.actual() == ActualState::Starting {
             self.shared.lease.require();
         }
         let process = if let Some((generation, exit)) = self.known_exit() {
@@ -159,11 +159,11 @@ impl VmActor {
             VmStep::Kill => self.kill().await,
             VmStep::Pause | VmStep::Resume => while_connected(instance(), self.set_running(stop)).await,
             VmStep::Release(report) => self.release(vm, report, stop).await,
-            VmStep::Report(VmReport::Resumed) if vm.power.run.guest_ready => {
+            VmStep::Report(VmReport::Resumed) if vm.power.is_guest_ready() => {
                 self.configure_devices(vm, false).await;
-                self.report(vm.power.generation, VmReport::Resumed).await
+                self.report(vm.power.generation(), VmReport::Resumed).await
             }
-            VmStep::Report(report) => self.report(vm.power.generation, report).await,
+            VmStep::Report(report) => self.report(vm.power.generation(), report).await,
             VmStep::ReportCondition(condition) => self.set_condition(condition).await,
             VmStep::Remove => self.remove(vm, stop).await,
             VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
@@ -207,7 +207,7 @@ impl VmActor {
 
     /// Was the VM deleted, or started on another node while this one was unreachable?
     fn is_elsewhere(&self) -> bool {
-        self.shared.engine.state().vms.get(self.id).is_none_or(|vm| vm.power.node != Some(self.shared.options.node))
+        self.shared.engine.state().vms.get(self.id).is_none_or(|vm| !vm.power.is_on(self.shared.options.node))
     }
 
     /// Waits until the VM changes, its process exits, its guest responds, a task fails, a deadline passes or `work`
@@ -217,7 +217,7 @@ impl VmActor {
         self.follow_service(vm);
         self.forget_ended_shares(vm);
         let now = Instant::now();
-        let retry = vm.power.retries.due_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
+        let retry = vm.power.retries().due_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
             // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.
             now + Duration::from_millis(at_ms.saturating_sub(vm.changed.millis()))
         });
@@ -258,7 +258,7 @@ impl VmActor {
             ready = or_pending(ready) => Box::pin(self.on_guest_ready(vm, ready)).await,
             resets = reset => Box::pin(self.on_guest_reset(vm, resets?)).await,
             () = sleep_until(deadline.or(retry)) => match retry {
-                Some(_) => Box::pin(self.report(vm.power.generation, VmReport::RetryDue)).await,
+                Some(_) => Box::pin(self.report(vm.power.generation(), VmReport::RetryDue)).await,
                 None => Ok(()),
             },
         }

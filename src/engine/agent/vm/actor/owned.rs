@@ -89,7 +89,7 @@ impl OwnedVm {
     pub(super) fn observe(&mut self, state: &State, vm: &Vm, node: NodeId) -> LiveProcess {
         self.update_stop_timer(grace_ms(vm, self.generation));
         // The actor's next wait must watch for the image, even if that arrives in between.
-        self.awaits_image = vm.power.run.device_round.is_some() && state.is_fetching_image(vm, node);
+        self.awaits_image = vm.power.run().device_round.is_some() && state.is_fetching_image(vm, node);
         LiveProcess {
             generation: self.generation,
             pid: self.instance.record().pid,

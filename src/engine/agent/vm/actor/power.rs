@@ -99,7 +99,7 @@ impl VmActor {
             };
             let Err(error) = result else {
                 self.owned.iter_mut().for_each(|owned| owned.running = wanted);
-                if should_run && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.power.run.resumed.is_none()) {
+                if should_run && self.shared.volumes.vm(self.id).is_ok_and(|vm| vm.power.run().resumed.is_none()) {
                     Box::pin(self.set_clock(&*instance)).await;
                 }
                 return self.clear_condition().await;

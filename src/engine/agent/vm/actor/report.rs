@@ -56,7 +56,7 @@ impl VmActor {
     pub(super) async fn set_condition(&self, condition: Condition) -> Result<(), String> {
         let state = self.shared.engine.state();
         let Some(vm) = state.vms.get(self.id).filter(|vm| !condition.is_shown_by(vm)) else { return Ok(()) };
-        let (generation, report) = (vm.power.generation, condition.report(state.rules()));
+        let (generation, report) = (vm.power.generation(), condition.report(state.rules()));
         drop(state);
         self.report(generation, report).await
     }
@@ -80,9 +80,9 @@ impl VmActor {
     /// Sets the VM's `error`, unless it already has this message. An empty message clears it.
     pub(super) async fn set_error(&self, message: String) -> Result<(), String> {
         let state = self.shared.engine.state();
-        let is_unchanged = |vm: &Vm| vm.power.error.as_deref().unwrap_or_default() == message;
+        let is_unchanged = |vm: &Vm| vm.power.error().unwrap_or_default() == message;
         let Some(vm) = state.vms.get(self.id).filter(|vm| !is_unchanged(vm)) else { return Ok(()) };
-        let generation = vm.power.generation;
+        let generation = vm.power.generation();
         drop(state);
         self.report(generation, VmReport::Trouble { message }).await
     }

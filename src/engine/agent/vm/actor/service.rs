@@ -6,7 +6,7 @@ use crate::vm::service::ServiceFollower;
 use blixard_engine::condition::Condition;
 use blixard_engine::until;
 use blixard_engine_state::vm::stopping_dependent;
-use blixard_engine_state::{ActualState, Vm, VmReport};
+use blixard_engine_state::{Vm, VmReport};
 use blixard_util::task::TaskKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +25,10 @@ const RESTART_TIME_MIN: Duration = Duration::from_secs(1);
 impl VmActor {
     /// Starts following the guest's current boot, unless already doing so.
     pub(super) fn follow_service(&mut self, vm: &Vm) {
-        let Some(owned) = self.owned.as_mut().filter(|owned| owned.generation == vm.power.generation) else { return };
-        if vm.power.run.guest_ready && vm.power.run.service.is_some() && owned.follower.is_none() {
+        let Some(owned) = self.owned.as_mut().filter(|owned| owned.generation == vm.power.generation()) else { return };
+        if vm.power.is_guest_ready() && vm.power.run().service.is_some() && owned.follower.is_none() {
             let (shared, instance) = (self.shared.clone(), owned.instance.clone());
-            let follower = ServiceFollower { shared, instance, vm: vm.id, generation: vm.power.generation };
+            let follower = ServiceFollower { shared, instance, vm: vm.id, generation: vm.power.generation() };
             owned.follower = Some(Arc::new(SERVICE.link(follower.run())));
         }
     }
@@ -66,10 +66,7 @@ impl VmActor {
 
     fn awaited_vm(&self, generation: u64) -> Option<String> {
         let state = self.shared.engine.state();
-        let vm = state
-            .vms
-            .get(self.id)
-            .filter(|vm| vm.power.generation == generation && vm.power.actual == ActualState::Starting)?;
+        let vm = state.vms.get(self.id).filter(|vm| vm.power.is_starting_generation(generation))?;
         vm.awaited_vm(&state).map(str::to_owned)
     }
 
@@ -77,7 +74,7 @@ impl VmActor {
     pub(super) async fn report_earlier_exit(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let now = self.shared.engine.time().unwrap_or(vm.changed);
         let elapsed = Duration::from_millis(now.millis().saturating_sub(vm.changed.millis()));
-        self.report(vm.power.generation, VmReport::EarlierProcessExited).await?;
+        self.report(vm.power.generation(), VmReport::EarlierProcessExited).await?;
         stop.run_until_cancelled(sleep(RESTART_TIME_MIN.saturating_sub(elapsed))).await;
         Ok(())
     }
@@ -124,7 +121,7 @@ impl VmActor {
     /// The VM, unless the process of this generation must be killed at once.
     fn vm_with_grace(&self, generation: u64) -> Option<Arc<Vm>> {
         let vm = self.shared.engine.state().vms.get(self.id).cloned()?;
-        let has_grace = vm.power.node == Some(self.shared.options.node) && grace_ms(&vm, generation) > 0;
+        let has_grace = vm.power.is_on(self.shared.options.node) && grace_ms(&vm, generation) > 0;
         has_grace.then_some(vm)
     }
 }

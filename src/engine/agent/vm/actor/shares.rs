@@ -3,7 +3,7 @@
 use super::{VM_RETRY_DELAY, VmActor};
 use crate::AgentShared;
 use blixard_engine_hypervisor::{HypervisorError, Instance};
-use blixard_engine_state::{ActualState, Command, Vm, VmId, VmReport};
+use blixard_engine_state::{Command, Vm, VmId, VmReport};
 use blixard_guest::script::{self, ScriptError};
 use blixard_guest::service::FORGET_SHARE_ARGUMENT;
 use blixard_text::Refusal;
@@ -39,11 +39,11 @@ impl VmActor {
     /// Works on the first such share. Its report changes the VM, which brings the actor here for the next one.
     pub(super) fn forget_ended_shares(&mut self, vm: &Vm) {
         let Some(owned) = &mut self.owned else { return };
-        let takes_commands = vm.power.actual == ActualState::Running
-            && vm.power.run.guest_ready
+        let takes_commands = vm.power.is_running()
+            && vm.power.is_guest_ready()
             && !vm.power.is_preparing_root()
-            && owned.generation == vm.power.generation;
-        let Some(path) = vm.shares.ended.first().filter(|_| takes_commands) else {
+            && owned.generation == vm.power.generation();
+        let Some(path) = vm.shares.ended().first().filter(|_| takes_commands) else {
             owned.share_removal = None;
             return;
         };
@@ -51,7 +51,7 @@ impl VmActor {
             return;
         }
         let (shared, instance) = (self.shared.clone(), owned.instance.clone());
-        let remover = Remover { shared, instance, vm: vm.id, generation: vm.power.generation, path: path.clone() };
+        let remover = Remover { shared, instance, vm: vm.id, generation: vm.power.generation(), path: path.clone() };
         let task = Arc::new(FORGET_SHARE.link(remover.run()));
         owned.share_removal = Some(Box::new(ShareRemoval { path: path.clone(), task }));
     }

@@ -142,8 +142,8 @@ pub(crate) enum VmStep {
 /// Chooses the next step.
 pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
     // A copy that a migration has left behind is not the VM's process, even if the VM has returned to this node.
-    let is_copy = observed.migration_epoch.is_some_and(|epoch| epoch != vm.power.run.migration_epoch);
-    let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { vm.power.node == Some(observed.node) };
+    let is_copy = observed.migration_epoch.is_some_and(|epoch| epoch != vm.power.run().migration_epoch);
+    let is_local = if is_copy { injected(Mutant::SourceKeepsCopy) } else { vm.power.is_on(observed.node) };
     match &observed.process {
         ObservedVm::Absent => match vm.operations.migration() {
             Some(migration) if migration.target == observed.node => VmStep::Receive(migration),
@@ -152,7 +152,7 @@ pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
         },
         ObservedVm::Exited { .. } if !is_local => VmStep::Release(None),
         ObservedVm::Exited { generation, exit } => {
-            VmStep::Release((*generation == vm.power.generation).then(|| exit_report(vm, exit)))
+            VmStep::Release((*generation == vm.power.generation()).then(|| exit_report(vm, exit)))
         }
         // The VM may already be running elsewhere.
         ObservedVm::Alive(process) if !is_local => kill_step(process.stop_phase),
@@ -167,7 +167,7 @@ pub(crate) fn decide(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
 }
 
 fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep {
-    if process.generation != vm.power.generation {
+    if process.generation != vm.power.generation() {
         if injected(Mutant::OldMachine) {
             return VmStep::Wait;
         }
@@ -190,8 +190,8 @@ fn decide_with_process(state: &State, vm: &Vm, process: &LiveProcess) -> VmStep 
 
 /// The vCPU state to assume after the hypervisor has given this answer.
 pub(crate) fn assumed_vcpu_state(vm: Option<&Vm>, answer: Result<VcpuState, HypervisorError>) -> VcpuState {
-    let counts_as_running = vm.is_some_and(|vm| vm.power.actual == ActualState::Running);
-    let should_pause = vm.is_some_and(|vm| vm.power.desired == DesiredState::Paused);
+    let counts_as_running = vm.is_some_and(|vm| vm.power.is_running());
+    let should_pause = vm.is_some_and(|vm| vm.power.desired() == DesiredState::Paused);
     match answer {
         // The exit will be observed next.
         Err(HypervisorError::Gone) => VcpuState::Running,
@@ -207,10 +207,10 @@ pub(crate) fn assumed_vcpu_state(vm: Option<&Vm>, answer: Result<VcpuState, Hype
 /// What the steps `Pause` and `Resume` send, or None if this generation should not keep running. There is a command
 /// even if the vCPUs seem to be as desired, because an interrupted command may still take effect.
 pub(crate) fn vcpu_change(vm: &Vm, generation: u64, running: VcpuState) -> Option<VcpuChange> {
-    if vm.power.generation != generation || !matches!(vm.power.actual, ActualState::Running | ActualState::Paused) {
+    if vm.power.generation() != generation || !matches!(vm.power.actual(), ActualState::Running | ActualState::Paused) {
         return None;
     }
-    match vm.power.desired {
+    match vm.power.desired() {
         DesiredState::Running => Some(VcpuChange::Resume),
         DesiredState::Paused if running == VcpuState::Inactive => Some(VcpuChange::ResumeBeforePause),
         DesiredState::Paused => Some(VcpuChange::Pause),
@@ -220,14 +220,14 @@ pub(crate) fn vcpu_change(vm: &Vm, generation: u64, running: VcpuState) -> Optio
 
 /// The next change to a running VM's devices that waits neither for a volume nor for an image.
 fn next_device_change(state: &State, vm: &Vm, awaits_image: bool) -> Option<DeviceChange> {
-    for plug in &vm.devices.plugs {
+    for plug in vm.devices.plugs() {
         if let Some(change) = plug.pending_change()
             && !awaits_volume(state, vm, plug)
         {
             return Some(change);
         }
     }
-    let round = vm.power.run.device_round?;
+    let round = vm.power.run().device_round?;
     let has_disk_work =
         vm.operations.disk_job().is_some() || state.volumes.plugged_into(vm).any(|volume| volume.work.is_some());
     if awaits_image || has_disk_work {
@@ -242,7 +242,7 @@ fn awaits_volume(state: &State, vm: &Vm, plug: &Plug) -> bool {
     match plug.phase {
         PlugPhase::Adding => state.is_volume_changing(volume, Some(vm)),
         PlugPhase::Present | PlugPhase::Removing { .. } => {
-            volume.state() == VolumeState::Merging && volume.node == vm.power.node
+            volume.state() == VolumeState::Merging && volume.node == vm.power.node()
         }
     }
 }
@@ -250,11 +250,11 @@ fn awaits_volume(state: &State, vm: &Vm, plug: &Plug) -> bool {
 /// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
 /// unless a user stops the VM.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
-    if vm.power.resume.is_some() {
+    if vm.power.resume().is_some() {
         // A shutdown would change the disks under the saved memory.
         0
-    } else if vm.power.generation == generation || vm.power.actual == ActualState::Stopping {
-        vm.power.run.stop_grace_ms
+    } else if vm.power.generation() == generation || vm.power.actual() == ActualState::Stopping {
+        vm.power.run().stop_grace_ms
     } else {
         vm.spec.grace_ms
     }
@@ -264,7 +264,7 @@ pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
     match exit {
         VmExit::PoweredOff => VmReport::PoweredOff,
         VmExit::Killed | VmExit::GraceExpired { .. } => VmReport::Ended,
-        VmExit::Fenced | VmExit::Crashed(_) | VmExit::Unbootable(_) if vm.power.actual == ActualState::Stopping => {
+        VmExit::Fenced | VmExit::Crashed(_) | VmExit::Unbootable(_) if vm.power.actual() == ActualState::Stopping => {
             VmReport::Ended
         }
         VmExit::Fenced => VmReport::Fenced,
@@ -276,7 +276,7 @@ pub(crate) fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
 /// Whether a process that has lost its tap is shut down, for the restart policy to replace it. A VM that would not be
 /// restarted keeps running without a network, and a paused one keeps its memory until it is resumed.
 fn replaces_lost_tap(vm: &Vm) -> bool {
-    (vm.power.actual, vm.power.desired) == (ActualState::Running, DesiredState::Running)
+    (vm.power.actual(), vm.power.desired()) == (ActualState::Running, DesiredState::Running)
         && vm.spec.restart != RestartPolicy::Never
 }
 
@@ -306,7 +306,7 @@ fn stop_step(vm: &Vm, process: &LiveProcess) -> VmStep {
 /// The step for the process of the current generation, apart from its tap and its devices.
 fn lifecycle_step(vm: &Vm, process: &LiveProcess) -> VmStep {
     let LiveProcess { running, stop_phase, pid, .. } = *process;
-    match vm.power.actual {
+    match vm.power.actual() {
         ActualState::Stopping => stopping_step(vm, process),
         // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => kill_step(stop_phase),
@@ -333,7 +333,7 @@ fn stopping_step(vm: &Vm, process: &LiveProcess) -> VmStep {
 
 /// The step that makes the vCPUs, the desired state and the reported state agree. None if there is nothing to correct.
 fn vcpu_step(vm: &Vm, vcpus: VcpuState) -> Option<VmStep> {
-    let step = match (vm.power.desired, vcpus, vm.power.actual) {
+    let step = match (vm.power.desired(), vcpus, vm.power.actual()) {
         (DesiredState::Paused, VcpuState::Running | VcpuState::Inactive | VcpuState::Blocked(_), _) => VmStep::Pause,
         // A failed write has stopped the guest. The cause is reported first, so that the pause never lacks one.
         (_, VcpuState::Blocked(fault), _) if vm.power.condition() != Some(Condition::WriteFailed(fault).kind()) => {
@@ -364,17 +364,17 @@ fn operation_step(vm: &Vm) -> VmStep {
 
 fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
     // Other VMs may be waiting for this report, so it precedes everything that can take long.
-    if vm.power.actual == ActualState::Starting && vm.power.run.has_earlier_process {
+    if vm.power.actual() == ActualState::Starting && vm.power.run().has_earlier_process {
         return VmStep::ReportEarlierExit;
     }
-    match (vm.operations.disk_job(), vm.power.actual) {
+    match (vm.operations.disk_job(), vm.power.actual()) {
         // The exit is reported first.
         (None, _) | (_, ActualState::Running | ActualState::Paused | ActualState::Stopping) => {}
         // A merge can be long, and continues in the running VM.
         (Some(DiskJob::Remove(_)), ActualState::Starting) => {}
         (Some(job), _) => return VmStep::DiskJob(job),
     }
-    match vm.power.actual {
+    match vm.power.actual() {
         // The disk is needed for a start, and is also moved while the VM is stopped.
         ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.operations.disk_move().is_some() => {
             VmStep::FetchDisk
@@ -388,21 +388,21 @@ fn decide_without_process(state: &State, vm: &Vm, observed: &Observed) -> VmStep
         }),
         ActualState::Stopping => VmStep::Report(VmReport::Ended),
         ActualState::Deleting => VmStep::Remove,
-        ActualState::Failed if vm.power.retries.due_ms.is_some() => VmStep::Retry,
+        ActualState::Failed if vm.power.retries().due_ms.is_some() => VmStep::Retry,
         ActualState::Defined | ActualState::Stopped | ActualState::Failed | ActualState::Waiting => VmStep::Finish,
     }
 }
 
 /// The start, or the first thing that it has to wait for.
 fn start_step(state: &State, vm: &Vm, observed: &Observed) -> VmStep {
-    if vm.power.run.fenced && !observed.has_lease {
+    if vm.power.run().fenced && !observed.has_lease {
         // The fence would prevent the start. Waiting for the lease does not count as a failure.
         VmStep::AwaitLease
     } else if state.image_missing_on(vm, observed.node).is_some() {
         VmStep::AwaitImages
     } else if !state.volumes.plugged_into(vm).all(|volume| volume.is_ready_on(observed.node)) {
         VmStep::AwaitVolumes
-    } else if observed.overdue_generation != vm.power.generation && vm.awaited_vm(state).is_some() {
+    } else if observed.overdue_generation != vm.power.generation() && vm.awaited_vm(state).is_some() {
         VmStep::AwaitPredecessors
     } else {
         VmStep::Start

@@ -42,11 +42,11 @@ struct Receiver<'a> {
 pub(crate) async fn receive(shared: &AgentShared, vm: &Vm, migration: Migration) -> Result<Arrival, String> {
     shared.migrations.begin(vm.id, migration);
     let receiver = Receiver { shared, vm: as_running(vm), id: migration.id };
-    if vm.power.retries.failed_targets.contains(&migration.target) {
+    if vm.power.retries().failed_targets.contains(&migration.target) {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     receiver.await_images().await?;
-    if vm.power.run.fenced {
+    if vm.power.run().fenced {
         shared.lease.require();
         shared.lease.wait_until_held().await;
     }
@@ -122,7 +122,7 @@ impl Receiver<'_> {
     }
 
     async fn connect(&self, kind: ChannelKind) -> Result<Channel, String> {
-        let source = self.vm.power.node.ok_or("it has no node")?;
+        let source = self.vm.power.node().ok_or("it has no node")?;
         let connected = (self.shared.options.connect_for_migration)(source).await;
         let mut channel = connected.map_err(|reason| format!("cannot connect to the source: {reason}"))?;
         write_message(&mut channel, Header { vm: self.vm.id, migration: self.id, kind }).await?;

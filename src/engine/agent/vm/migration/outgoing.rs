@@ -168,7 +168,7 @@ async fn report_progress(
 ) -> Infallible {
     while changes.changed().await.is_ok() {
         let report = VmReport::Migration { id, report: MigrationReport::Progress(*changes.borrow_and_update()) };
-        let command = Command::VmReport { vm: vm.id, generation: vm.power.generation, report };
+        let command = Command::VmReport { vm: vm.id, generation: vm.power.generation(), report };
         if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
             blixard_util::debug!(vm = %vm.id, %refusal, "cannot report the migration's progress");
         }

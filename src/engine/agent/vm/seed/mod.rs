@@ -45,12 +45,12 @@ pub(crate) struct SeedInputs {
 impl Seed {
     /// None for a VM of a kernel image.
     pub(crate) fn of(state: &State, vm: &Vm) -> Option<Seed> {
-        vm.boot.image.as_ref().map(|_| {
+        vm.boot.image().map(|_| {
             Seed::Built(SeedInputs {
                 instance_id: vm.instance_id(state),
                 hostname: vm.name.as_deref().map_or_else(|| format!("vm-{}", vm.id), str::to_owned),
                 ssh_keys: vm.spec.ssh_keys.clone(),
-                userdata: vm.boot.userdata.clone(),
+                userdata: vm.boot.userdata().cloned(),
             })
         })
     }

@@ -111,7 +111,7 @@ impl ServiceFollower {
 
     async fn handle(&self, guest: &GuestClient, supervisor: &Supervisor, message: Message) -> Result<(), ServiceError> {
         let vm =
-            self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.power.generation == self.generation).cloned();
+            self.shared.engine.state().vms.get(self.vm).filter(|vm| vm.power.generation() == self.generation).cloned();
         // The actor is stopping this process.
         let Some(vm) = vm else { return Ok(()) };
         match message {
@@ -143,7 +143,7 @@ impl ServiceFollower {
                 Ok(())
             }
             Message::ShareGivenUp(path) => {
-                if vm.shares.awaited.contains(&path) {
+                if vm.shares.awaited().contains(&path) {
                     self.submit(VmReport::ShareForgotten { path, by_itself: true }).await;
                 }
                 Ok(())
@@ -208,7 +208,7 @@ fn wanted_system(state: &State, vm: &Vm) -> Option<String> {
     match vm.boot.system_image(vm.effective_spec()) {
         Some(name) => Some(state.images.named(name)?.sha256.clone()),
         // Only a VM that began with the stand-in has a system to return to. Any other keeps the one on its disk.
-        None => (vm.boot.first_image.as_deref() == Some(RESTORED_CONTAINER)).then(|| RESTORED_SYSTEM.to_owned()),
+        None => (vm.boot.first_image() == Some(RESTORED_CONTAINER)).then(|| RESTORED_SYSTEM.to_owned()),
     }
 }
 
@@ -235,6 +235,6 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         // Under older rules, the VM could move to a node that does not read it.
         is_output_read: state.rules().reads_service_output(),
         awaits_shares: state.rules().awaits_kept_shares(),
-        awaited_shares: vm.shares.awaited.clone(),
+        awaited_shares: vm.shares.awaited().to_vec(),
     }
 }

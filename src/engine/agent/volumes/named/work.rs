@@ -49,8 +49,8 @@ impl Worker {
         let state = self.volumes.engine.state();
         let merging = state.volumes.get(id).filter(|volume| volume.state() == VolumeState::Merging);
         merging.and_then(|volume| state.vms.get(volume.vm?)).is_some_and(|vm| {
-            matches!(vm.power.actual, ActualState::Starting | ActualState::Stopping)
-                && vm.power.node == Some(self.volumes.node)
+            matches!(vm.power.actual(), ActualState::Starting | ActualState::Stopping)
+                && vm.power.is_on(self.volumes.node)
                 && self.instances.get(vm.id).is_none()
         })
     }

@@ -174,9 +174,19 @@ pub(super) fn layout_since(layout: Option<u8>) -> u8 {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VmDevices {
     /// The devices that cannot be hot-plugged. None under older rules; see [`Vm::devices()`].
-    pub fixed: Option<Arc<Devices>>,
+    pub(crate) fixed: Option<Arc<Devices>>,
     /// Ordered by slot.
-    pub plugs: Vec<Plug>,
+    pub(crate) plugs: Vec<Plug>,
+}
+
+impl VmDevices {
+    pub fn fixed(&self) -> Option<&Devices> {
+        self.fixed.as_deref()
+    }
+
+    pub fn plugs(&self) -> &[Plug] {
+        &self.plugs
+    }
 }
 
 impl Vm {

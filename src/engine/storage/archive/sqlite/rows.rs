@@ -139,7 +139,7 @@ fn write_vm_run(db: &Connection, VmRunRow { vm, node, started, end }: &VmRunRow)
     let (spec, ended_ms) = (vm.effective_spec(), end.as_ref().map(|end| end.at.millis()));
     let values = params![
         integer(vm.id.0),
-        integer(vm.power.generation),
+        integer(vm.power.generation()),
         vm.name.as_deref(),
         &*vm.owner,
         outcome,
