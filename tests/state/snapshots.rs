@@ -104,10 +104,10 @@ fn a_failed_job_is_visible_and_changes_no_snapshot() {
     for (request, error) in [(take("b"), "taking snapshot b"), (remove("a"), "removing snapshot a")] {
         cluster.verb(1, request).unwrap();
         let job = cluster.expect_vm(1).operations.disk_job().unwrap();
-        assert_eq!(cluster.expect_vm(1).operations.last.disk_job_error, None);
+        assert_eq!(cluster.expect_vm(1).operations.last_outcomes().disk_job_error, None);
         fail(&mut cluster, 1);
         assert_eq!(
-            cluster.expect_vm(1).operations.last.disk_job_error,
+            cluster.expect_vm(1).operations.last_outcomes().disk_job_error,
             Some(format!("{error} failed: no space").into())
         );
         let late = VmReport::DiskJob {
@@ -127,7 +127,7 @@ fn a_revert_kills_the_vm_and_starts_it_afterwards_even_on_a_cordoned_node() {
     cluster.verb(1, revert("a")).unwrap();
     make_irreversible(&mut cluster, 1, OperationKind::Revert);
     assert_eq!(
-        (cluster.expect_vm(1).power.actual, cluster.expect_vm(1).power.run.stop_grace_ms),
+        (cluster.expect_vm(1).power.actual(), cluster.expect_vm(1).power.run().stop_grace_ms),
         (ActualState::Stopping, 0)
     );
     assert_refused(&mut cluster, 1, remove("a"), Code::Busy, "reverting to snapshot a");
@@ -135,7 +135,10 @@ fn a_revert_kills_the_vm_and_starts_it_afterwards_even_on_a_cordoned_node() {
     assert_eq!(cluster.report(1, VmReport::Started { pid: 5 }).unwrap_err().code, Code::Invalid);
     finish(&mut cluster, 1);
     cluster.report(1, VmReport::Started { pid: 5 }).unwrap();
-    assert_eq!((cluster.expect_vm(1).power.actual, cluster.expect_vm(1).power.generation), (ActualState::Running, 2));
+    assert_eq!(
+        (cluster.expect_vm(1).power.actual(), cluster.expect_vm(1).power.generation()),
+        (ActualState::Running, 2)
+    );
     assert_eq!(chain(&cluster, 1), "a:ready b:ready");
 }
 
@@ -173,7 +176,7 @@ fn a_job_outlives_a_stop_but_not_a_delete() {
     let refusal = cluster.report(1, VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing))).unwrap_err();
     assert!(refusal.code == Code::Busy && refusal.message.contains("has snapshots"), "{refusal}");
     cluster.verb(1, revert("a")).unwrap();
-    assert_eq!(cluster.expect_vm(1).power.actual, ActualState::Stopped);
+    assert_eq!(cluster.expect_vm(1).power.actual(), ActualState::Stopped);
     cluster.verb(1, VmVerb::Delete).unwrap();
     assert_eq!((chain(&cluster, 1).as_str(), cluster.expect_vm(1).operations.disk_job()), ("", None));
 }
@@ -198,7 +201,7 @@ fn a_drain_waits_for_the_job_and_moves_the_snapshots() {
     let vm = placed_at(&mut cluster, "beta", with_disk());
     cluster.verb(vm, take("a")).unwrap();
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).power.actual, ActualState::Running);
+    assert_eq!(cluster.expect_vm(vm).power.actual(), ActualState::Running);
     let blockers = cluster.state.drain_blockers(cluster.state.nodes.get(NodeId(2)).unwrap());
     assert_eq!(blockers, [(VmId(vm), "it is taking snapshot a (operations/1)".to_owned())]);
     finish(&mut cluster, vm);
@@ -263,7 +266,7 @@ fn a_schedule_rotates_only_its_own_snapshots_and_does_not_catch_up() {
     limit_disk(&mut cluster, MIB);
     fire_timer(&mut cluster, HOUR_MS);
     let vm = cluster.expect_vm(1);
-    assert!(vm.operations.last.disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
+    assert!(vm.operations.last_outcomes().disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
     assert_eq!(
         (vm.volume.snapshots.len(), vm.next_snapshot_ms(Default::default())),
         (3, Some(cluster.now_ms + HOUR_MS))

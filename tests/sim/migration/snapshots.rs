@@ -39,8 +39,9 @@ impl SnapshotOracle {
         for (old, new) in after.vms.changed_since(&before.vms) {
             let Some((old, vm)) = old.zip(new) else { continue };
             self.wakes += u64::from(old.power.is_asleep() && vm.power.is_waking());
-            self.resumes +=
-                u64::from(old.power.resume.is_some() && old.power.run.pid.is_none() && vm.power.run.pid.is_some());
+            self.resumes += u64::from(
+                old.power.resume().is_some() && old.power.run().pid.is_none() && vm.power.run().pid.is_some(),
+            );
             violations.extend(self.updates.check(after, old, vm));
             self.follow_job(disks, before, after, old, vm);
             for snapshot in vm.volume.snapshots.iter().filter(|_| !vm.volume.is_missing()) {

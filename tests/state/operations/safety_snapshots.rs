@@ -58,7 +58,7 @@ fn the_revert_follows_the_snapshot_and_only_the_newest_one_stays() {
     }
     let operation = id_of(&cluster, 1, OperationKind::Revert);
     settle(&mut cluster);
-    assert_eq!((&*state_of(&cluster, operation), cluster.expect_vm(1).power.generation), ("done", 2));
+    assert_eq!((&*state_of(&cluster, operation), cluster.expect_vm(1).power.generation()), ("done", 2));
 
     assert!(run(&mut cluster, 1, revert("before-revert-2")));
     assert_eq!(names(&cluster), ["warm", "before-revert-3"]);
