@@ -59,6 +59,6 @@ await runSteps([
   commands.creationsRunInAShell,
   ...(process.argv.includes("--all") ? longSteps : []),
   vms.typeAtTheConsole,
-  vms.filterTheLog,
+  vms.followAndFilterTheLog,
   sessions.offersFollowRights,
 ]);

@@ -13,7 +13,7 @@ import { createCommand, restoreCommand, verbCommand } from "../public/tree/comma
 import {
   parseAttributes, parseBackupName, parseEvents, parseFields, parseSize, parseTable, splitWords,
 } from "../public/tree/parse.js";
-import { bytes, plainLines, printable } from "../public/ui/format.js";
+import { bytes, plainText, printable, withoutOverlap } from "../public/ui/format.js";
 
 const VALUES = ["plain", "", "a b", "it's", "''", '"', "$HOME `id` it's", "a\nb", "a\\nb\\", "#!*", "~", "=ls", "é"];
 
@@ -56,7 +56,12 @@ test("a verb is shown as the manual's command, if that has its attributes", () =
 });
 
 test("a log loses its terminal's sequences", () => {
-  assert.deepEqual(plainLines("\x1bc\x1b[1;32mok\x1b[0m\r\n\x1b]0;title\x07$ \x00\r\n"), ["ok", "$ \\x00"]);
+  assert.equal(plainText("\x1bc\x1b[1;32mok\x1b[0m\r\n\x1b]0;title\x07$ \x00\r\n"), "ok\n$ \\x00\n");
+});
+
+test("output that the log has already is left out", () => {
+  const pairs = [["one two", "two three"], ["aabaa", "aaab"], ["abab", "ababc"], ["a", "b"], ["", "b"], ["a", ""]];
+  assert.deepEqual(pairs.map(([log, live]) => withoutOverlap(log, live)), [" three", "ab", "c", "b", "b", ""]);
 });
 
 test("a value stays one attribute of one line", () => {

@@ -10,6 +10,8 @@ const SILENCE_TIMEOUT_MS = 25_000;
 
 export const isConnected = new Store(true);
 
+export const isTabVisible = new Store(!document.hidden);
+
 /** What a node that is starting waits for, or "". */
 export const waitReason = new Store("");
 
@@ -90,4 +92,8 @@ function reconnectLater() {
 }
 
 // A browser opens at most six HTTP/1.1 connections to a host, so hidden tabs must not hold one each.
-document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : connect()));
+document.addEventListener("visibilitychange", () => {
+  isTabVisible.set(!document.hidden);
+  if (document.hidden) disconnect();
+  else void connect();
+});

@@ -77,8 +77,27 @@ export const joined = (...facts) => facts.filter(Boolean).join(" · ");
 // eslint-disable-next-line no-control-regex
 const TERMINAL_SEQUENCES = /\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(\x07|\x1b\\)|[ -/]*[0-~])|\r/g;
 
-/** The lines of a terminal's output. @param {string} text */
-export function plainLines(text) {
-  const plain = printable(text.replace(TERMINAL_SEQUENCES, "")).trimEnd();
-  return plain ? plain.split("\n") : [];
+/** A terminal's output without its sequences. @param {string} text */
+export const plainText = (text) => printable(text.replace(TERMINAL_SEQUENCES, ""));
+
+/**
+ * `later` without its longest beginning that is also the end of `earlier`.
+ * @param {string} earlier
+ * @param {string} later
+ */
+export function withoutOverlap(earlier, later) {
+  // Knuth-Morris-Pratt, because a guest could choose output for which a plain search takes quadratic time.
+  const fallback = new Uint32Array(later.length + 1);
+  /** @param {number} matched @param {string} character */
+  const advance = (matched, character) => {
+    let length = matched;
+    while (length > 0 && later[length] !== character) length = fallback[length];
+    return later[length] === character ? length + 1 : 0;
+  };
+  for (let at = 1; at < later.length; at += 1) fallback[at + 1] = advance(fallback[at], later[at]);
+  let overlap = 0;
+  for (let at = Math.max(0, earlier.length - later.length); at < earlier.length; at += 1) {
+    overlap = advance(overlap, earlier[at]);
+  }
+  return later.slice(overlap);
 }

@@ -134,9 +134,13 @@ export async function typeAtTheConsole(page) {
 }
 
 /** @param {Page} page */
-export async function filterTheLog(page) {
+export async function followAndFilterTheLog(page) {
   await openTab(page, "Logs");
-  await see(page, "pre.output", "Linux version");
+  await see(page, "pre.output", /^Started at .*Linux version/s);
+  blixard("exec", "web", "--", "sh", "-c", "echo '<b>new</b> line' >/dev/console");
+  await see(page, "pre.output", "<b>new</b> line");
+  await page.getByLabel("Times").check();
+  await see(page, "pre.output > span", /^[\d-]+ [\d:]+ .*<b>new/);
   await page.getByLabel("Filter").fill("linux version");
   await page.locator("pre.output", { hasNotText: "Command line" }).waitFor();
   await openTab(page, "Console");

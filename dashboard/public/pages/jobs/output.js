@@ -5,12 +5,11 @@ import { useStore } from "../../live/store.js";
 import { abandon, openSocket } from "../../tree/client.js";
 import { el } from "../../ui/element.js";
 import { card, notice } from "../../ui/layout.js";
-import { useEffect, useLayoutEffect, useRef, useState } from "../../vendor/hooks.js";
+import { useScrollToEnd } from "../../ui/scroll-to-end.js";
+import { useEffect, useState } from "../../vendor/hooks.js";
 
 const TAIL_CHARS_MAX = 128 * 1024;
 const RENDER_DELAY_MS = 100;
-/** The view follows new output while it is scrolled this close to the end. */
-const FOLLOW_DISTANCE_PX = 24;
 
 /** @typedef {{text: string, isCut?: boolean, hasEnded?: boolean, error?: string}} Tail */
 
@@ -48,21 +47,13 @@ function follow(path, onChange) {
 /** @param {{title: string, path: string, attempt?: string}} props */
 export function Output({ title, path, attempt }) {
   const [{ text, isCut, hasEnded, error }, setTail] = useState(/** @type {Tail} */ ({ text: "" }));
-  const view = useRef(/** @type {HTMLElement | null} */ (null));
-  const isFollowing = useRef(true);
+  const scrolling = useScrollToEnd(path);
   const hasConnection = useStore(isConnected);
   useEffect(() => (hasConnection ? follow(path, setTail) : undefined), [path, attempt, hasConnection]);
-  useLayoutEffect(() => {
-    if (isFollowing.current) view.current?.scrollTo(0, view.current.scrollHeight);
-  }, [text]);
 
-  /** @param {{currentTarget: HTMLElement}} event */
-  const onScroll = ({ currentTarget: { scrollHeight, scrollTop, clientHeight } }) => {
-    isFollowing.current = scrollHeight - scrollTop - clientHeight < FOLLOW_DISTANCE_PX;
-  };
   const download = el("a", { href: `/tree/${path}?nonblock`, download: path.replaceAll("/", "-") }, "Download");
   return card(title,
-    [notice(error), text && el("pre.output", { ref: view, tabIndex: 0, onScroll }, text.replaceAll("\r\n", "\n"))],
+    [notice(error), text && el("pre.output", { ...scrolling, tabIndex: 0 }, text.replaceAll("\r\n", "\n"))],
     text
       ? el(".row", isCut && el("span.muted", "Only the end is shown"), download)
       : el("span.muted", !error && (hasEnded ? "Empty" : "Nothing yet")),

@@ -1,25 +1,41 @@
 // A VM's console output of all its starts, as plain text with a filter.
 
-import { useResource } from "../../live/resource.js";
-import { read } from "../../tree/client.js";
+import { isConnected, isTabVisible } from "../../live/connection.js";
+import { useStore } from "../../live/store.js";
 import { shellLine, vmWord } from "../../tree/commands.js";
 import { el } from "../../ui/element.js";
-import { count, plainLines } from "../../ui/format.js";
+import { count, dateTime } from "../../ui/format.js";
 import { card, whenLoaded } from "../../ui/layout.js";
+import { useScrollToEnd } from "../../ui/scroll-to-end.js";
 import { ShellLine } from "../../ui/shell-line.js";
-import { useLayoutEffect, useRef, useState } from "../../vendor/hooks.js";
+import { useEffect, useState } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
+import { matching } from "./log-entries.js";
+import { readLog } from "./log-reader.js";
 
 /** More would slow down typing in the filter. */
 const LINES_SHOWN_MAX = 2000;
+/** `asleep` is not among them, because a reader of the console would wake the VM. */
+const STATES_WITH_CONSOLE = ["running", "paused", "stopping"];
+
+/** @typedef {import("./log-entries.js").Entry} Entry */
 
 /** @param {VmProps} props */
 export function Logs({ object, vm }) {
   const [filter, setFilter] = useState("");
+  // A reader of the console keeps the VM awake.
+  const [wantsToFollow, setWantsToFollow] = useState(!vm.idle);
+  const [hasTimes, setHasTimes] = useState(false);
   const [refreshes, setRefreshes] = useState(0);
-  const path = `${object}/log`;
-  const log = useResource(`${path} ${refreshes}`, () => read(path).then(plainLines), { subjects: [object] });
-  const controls = el(".row",
+  const [log, setLog] = useState(/** @type {import("./log-reader.js").Log} */ ({}));
+  const hasConnection = useStore(isConnected);
+  const isVisible = useStore(isTabVisible);
+  const hasConsole = STATES_WITH_CONSOLE.includes(vm.state);
+  const follows = wantsToFollow && hasConsole;
+  useEffect(() => (hasConnection && isVisible ? readLog(object, follows, setLog) : undefined),
+    [object, follows, hasConsole, vm.generation, vm.node, hasConnection, isVisible, refreshes]);
+
+  const controls = el(".row.log-controls",
     el("input", {
       type: "search",
       value: filter,
@@ -28,24 +44,38 @@ export function Logs({ object, vm }) {
       autocapitalize: "off",
       onInput: (event) => setFilter(event.currentTarget.value),
     }),
-    el("button.button", { onClick: () => setRefreshes(refreshes + 1) }, "Refresh"),
-    el("a", { href: `/tree/${path}`, download: `${vmWord(vm)}.log` }, "Download"),
+    checkbox(vm.idle ? "Follow, and keep it awake" : "Follow", wantsToFollow, setWantsToFollow),
+    checkbox("Times", hasTimes, setHasTimes),
+    !log.isFollowing && el("button.button", { onClick: () => setRefreshes(refreshes + 1) }, "Refresh"),
+    el("a", { href: `/tree/${object}/${hasTimes ? "timed-log" : "log"}`, download: `${vmWord(vm)}.log` }, "Download"),
   );
+  const flags = [...(hasTimes ? ["--timestamps"] : []), ...(follows ? ["--follow"] : [])];
   return [
-    card("Logs", whenLoaded(log, (lines) => h(Lines, { lines, filter })), controls),
-    h(ShellLine, { line: shellLine(["vm", "logs", vmWord(vm)]) }),
+    card("Logs", whenLoaded(log, (entries) => h(Lines, { entries, filter, hasTimes })), controls),
+    h(ShellLine, { line: shellLine(["vm", "logs", vmWord(vm), ...flags]) }),
   ];
 }
 
-/** @param {{lines: string[], filter: string}} props */
-function Lines({ lines, filter }) {
-  const view = useRef(/** @type {HTMLElement | null} */ (null));
-  useLayoutEffect(() => void view.current?.scrollTo(0, view.current.scrollHeight), [lines, filter]);
-  const matching = lines.filter((line) => line.toLowerCase().includes(filter.toLowerCase()));
-  if (matching.length === 0) return el("p.muted", filter ? "No line matches." : "It has printed nothing yet.");
-  const hidden = matching.length - LINES_SHOWN_MAX;
+/** @param {string} label @param {boolean} checked @param {(checked: boolean) => void} set */
+const checkbox = (label, checked, set) => el("label.row",
+  el("input", { type: "checkbox", checked, onChange: (event) => set(event.currentTarget.checked) }), label);
+
+/** @param {{entries: Entry[], filter: string, hasTimes: boolean}} props */
+function Lines({ entries, filter, hasTimes }) {
+  const scrolling = useScrollToEnd(filter);
+  const found = matching(entries, filter);
+  if (found.length === 0) return el("p.prose.muted", filter ? "No line matches." : "It has printed nothing yet.");
+  const hidden = found.slice(0, -LINES_SHOWN_MAX).filter(({ isStart }) => !isStart).length;
   return [
-    hidden > 0 && el("p.muted", `${count(hidden)} earlier lines are not shown. Filter them, or download the log.`),
-    el("pre.output", { ref: view, tabIndex: 0 }, matching.slice(-LINES_SHOWN_MAX).join("\n")),
+    hidden > 0 &&
+      el("p.prose.muted", `${count(hidden)} earlier lines are not shown. Filter them, or download the log.`),
+    el("pre.output.log", { ...scrolling, tabIndex: 0 },
+      found.slice(-LINES_SHOWN_MAX).map((entry) => h(Line, { key: entry.key, entry, hasTimes }))),
   ];
+}
+
+/** @param {{entry: Entry, hasTimes: boolean}} props */
+function Line({ entry: { time, text, isStart }, hasTimes }) {
+  if (isStart) return el("span.start", `Started at ${dateTime(time)}`);
+  return el("span", hasTimes && !Number.isNaN(time) && el("time", `${dateTime(time)} `), text);
 }

@@ -1,6 +1,7 @@
 // Connects xterm.js to a VM's `log` and `console`.
 
 import { abandon, openSocket, read } from "../../tree/client.js";
+import { withoutOverlap } from "../../ui/format.js";
 import { themeValue } from "../../ui/theme.js";
 import { FitAddon } from "../../vendor/xterm-fit.js";
 import { Terminal } from "../../vendor/xterm.js";
@@ -76,7 +77,7 @@ function attach(terminal, object, signal) {
     });
     socket.onopen = () => readLog(object, signal).then((log) => {
       // Input starts afterwards: the terminal answers the queries in old output, and the guest must not get that.
-      terminal.write(joinOverlapping(log, early?.join("") ?? ""), () => forwardInput(terminal, socket));
+      terminal.write(log + withoutOverlap(log, early?.join("") ?? ""), () => forwardInput(terminal, socket));
       early = undefined;
     }, (error) => {
       abandon(socket);
@@ -84,13 +85,6 @@ function attach(terminal, object, signal) {
     });
     signal.addEventListener("abort", () => abandon(socket));
   });
-}
-
-/** @param {string} first @param {string} second */
-function joinOverlapping(first, second) {
-  let overlap = Math.min(first.length, second.length);
-  while (!first.endsWith(second.slice(0, overlap))) overlap -= 1;
-  return first + second.slice(overlap);
 }
 
 /** @param {Terminal} terminal @param {WebSocket} socket */
