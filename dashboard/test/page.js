@@ -45,7 +45,7 @@ export async function submit(page, label) {
   if (refusal) throw new Error(refusal);
 }
 
-/** Announcements cover a corner of the page. @param {Page} page */
+/** A step must not take an earlier step's announcement for its own. @param {Page} page */
 export async function dismissAnnouncements(page) {
   const buttons = page.locator(".announcement button");
   while (await buttons.count() > 0) await buttons.evaluateAll(([first]) => first?.dispatchEvent(new Event("click")));

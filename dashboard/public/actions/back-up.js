@@ -3,9 +3,9 @@
 import { FormDialog } from "../forms/dialog.js";
 import { Store } from "../live/store.js";
 import { shellLine, vmWord } from "../tree/commands.js";
+import { announce } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { vmName } from "../ui/format.js";
-import { announce } from "../ui/overlays.js";
 import { h } from "../vendor/preact.js";
 import { FormProgress, requestInBackground, requestOfOlderNode, worksInBackground } from "./plan-request.js";
 

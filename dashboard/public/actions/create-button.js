@@ -2,9 +2,9 @@
 
 import { schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
+import { announce } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { icon } from "../ui/icons.js";
-import { announce } from "../ui/overlays.js";
 import { mayCreate } from "./offers.js";
 
 /** @type {Record<CreatedKind, string>} */

@@ -10,9 +10,9 @@ import { call, CallFailure, callWithoutAsking, commit, writeToCtl } from "../tre
 import { execute, isTransient, read, settled } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
+import { announce, announceReply } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { plural, size } from "../ui/format.js";
-import { announce, announceReply } from "../ui/overlays.js";
 import { h } from "../vendor/preact.js";
 import { creationSteps, ROW_ATTRIBUTES, useNewContainer } from "./container/form.js";
 import { planOf } from "./container/rows.js";

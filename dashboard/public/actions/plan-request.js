@@ -4,9 +4,9 @@ import { backupsByPlan, planRequests, readRequests } from "../live/backups.js";
 import { PROGRESS_INTERVAL_MS } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { execute, messageOf, write } from "../tree/client.js";
+import { announce, dismiss } from "../ui/announcements.js";
 import { capitalised } from "../ui/format.js";
 import { transferProgress } from "../ui/gauges.js";
-import { announce } from "../ui/overlays.js";
 
 /** @import { Store } from "../live/store.js" */
 /** @typedef {{result?: string, notes: string[]}} PlanReply */
@@ -53,8 +53,9 @@ async function follow(plan, id, progress) {
 
 /** @param {Write} command @param {AbortSignal} signal @returns {Promise<PlanReply>} */
 export async function requestOfOlderNode({ path, line }, signal) {
-  announce("Keep this tab open", ["The plan's node is not upgraded yet, so closing the tab cancels the work."]);
-  const reply = (await write(path, `${line}\n`, signal)).trim();
+  const advice =
+    announce("Keep this tab open", ["The plan's node is not upgraded yet, so closing the tab cancels the work."]);
+  const reply = (await write(path, `${line}\n`, signal).finally(() => dismiss(advice))).trim();
   if (reply.startsWith("error ")) throw new Error(reply.slice("error ".length));
   backupsByPlan.reload();
   const notes = reply.split("\n").map((note) => note.replace(/^blixard: /, ""));

@@ -2,9 +2,9 @@
 
 import { FormDialog } from "../forms/dialog.js";
 import { secretInput } from "../forms/secret-input.js";
+import { announce } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { segments } from "../ui/layout.js";
-import { announce } from "../ui/overlays.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { secretSteps, secretValueStep } from "./creation-steps.js";

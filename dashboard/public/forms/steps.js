@@ -1,9 +1,10 @@
 // Runs the steps of a form in order. Each step is one line of the shell.
 
+import { dismissAfterRestart } from "../live/pending-restart.js";
 import { call, commit } from "../tree/call.js";
 import { messageOf } from "../tree/client.js";
+import { announce, announceReply } from "../ui/announcements.js";
 import { navigate } from "../ui/layout.js";
-import { announce, announceReply } from "../ui/overlays.js";
 import { useRef, useState } from "../vendor/hooks.js";
 
 /** @param {Command} command @returns {Step} */
@@ -15,7 +16,12 @@ export const callStep = (title, command) => ({
   writes: [command],
   activity: "Waiting for the outcome",
   isOnNode: true,
-  run: async () => announceReply(title, await call(command)),
+  run: async () => {
+    const outcome = announceReply(title, await call(command));
+    if (command.object.startsWith("vms/") && command.line.startsWith("set ")) {
+      dismissAfterRestart(command.object, outcome);
+    }
+  },
 });
 
 /** The failure of a closed form is announced. @param {string} title @param {() => boolean} isOpen */

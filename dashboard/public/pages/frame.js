@@ -63,11 +63,13 @@ export function Frame() {
 
   return el(".frame",
     h(Sidebar, { current: section === "nodes" ? `nodes/${id}` : section }),
-    el("main.stack", { tabIndex: -1 },
-      el(".banner", notice(outage(useStore(isConnected), useStore(waitReason), status))),
-      page(route) ?? h(OverviewPage, {}),
+    el(".content",
+      el("main.stack", { tabIndex: -1 },
+        el(".banner", notice(outage(useStore(isConnected), useStore(waitReason), status))),
+        page(route) ?? h(OverviewPage, {}),
+      ),
+      h(Overlays, {}),
     ),
-    h(Overlays, {}),
   );
 }
 

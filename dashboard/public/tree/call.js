@@ -1,7 +1,7 @@
 // Sends verbs and creates objects. A verb goes through its object's `call` file, which gives the outcome of that write
 // (docs/interfaces/http.md).
 
-import { announceWarnings } from "../ui/overlays.js";
+import { announceWarnings } from "../ui/announcements.js";
 import { execute, openSocket, Refusal, write } from "./client.js";
 import { parseFields } from "./parse.js";
 import { confirmLosses } from "./preview.js";

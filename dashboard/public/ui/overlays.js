@@ -1,20 +1,18 @@
 // The open dialog and the announcements. The frame shows them, so they outlast the row or button that began them.
 
 import { Store, useStore } from "../live/store.js";
+import { useEffect } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
+import { announcements, dismiss, shownOf, spendReadingTime } from "./announcements.js";
 import { el } from "./element.js";
+import { shortTime } from "./format.js";
 import { icon } from "./icons.js";
 import { Questions } from "./question.js";
 import { Reason } from "./reason.js";
 
-const ANNOUNCEMENT_MS = 8000;
-/** More would cover the page. */
-const SHOWN_MAX = 3;
-
-/** @typedef {{title: string, details: string[], isFailure: boolean}} Announcement */
+const TICK_MS = 500;
 
 const dialog = new Store(/** @type {Child} */ (null));
-const announcements = new Store(/** @type {Announcement[]} */ ([]));
 
 /** @template {{}} P @param {import("preact").FunctionComponent<P>} component @param {P} props */
 export function openDialog(component, props) {
@@ -24,34 +22,37 @@ export function openDialog(component, props) {
 
 export const closeDialog = () => dialog.set(null);
 
-/** One with details stays until it is dismissed. @param {string} title @param {string[]} details */
-export function announce(title, details = [], isFailure = false) {
-  const added = { title, details, isFailure };
-  announcements.set([...announcements.value, added]);
-  if (details.length === 0) setTimeout(() => dismiss(added), ANNOUNCEMENT_MS);
-}
-
-/** @param {string} title @param {Reply} reply */
-export const announceReply = (title, { isDone, warnings }) =>
-  announce(`${title} – ${isDone ? "done" : "accepted"}`, warnings);
-
-/** @param {string[]} warnings */
-export function announceWarnings(warnings) {
-  if (warnings.length > 0) announce("Warning", warnings);
-}
-
-/** @param {Announcement} shown */
-const dismiss = (shown) => announcements.set(announcements.value.filter((other) => other !== shown));
-
 export function Overlays() {
-  return [
-    useStore(dialog),
-    h(Questions, {}),
-    el(".announcement", { role: "status" }, useStore(announcements).slice(-SHOWN_MAX).map((shown) =>
-      el(shown.isFailure ? ".card.failure" : ".card",
-        el("div", el("strong", shown.title), shown.details.map((line, index) =>
-          el("p.muted", shown.isFailure && index === 0 ? h(Reason, { message: line }) : line))),
-        el("button.icon-button", { title: "Dismiss", onClick: () => dismiss(shown) }, icon("close")),
-      ))),
-  ];
+  return [useStore(dialog), h(Questions, {}), h(Announcements, {})];
+}
+
+function tick() {
+  // On a touch screen, what was touched last counts as hovered for ever.
+  const isPointedAt = matchMedia("(hover: hover)").matches && document.querySelector(".announcement:hover");
+  const isBeingRead = isPointedAt || document.querySelector(".announcement :focus-visible");
+  const isOutOfSight = document.hidden || document.querySelector("dialog[open]");
+  if (!isBeingRead && !isOutOfSight) spendReadingTime(TICK_MS);
+}
+
+function Announcements() {
+  const shown = shownOf(useStore(announcements));
+  useEffect(() => {
+    const timer = shown.length > 0 ? window.setInterval(tick, TICK_MS) : 0;
+    return () => clearInterval(timer);
+  }, [shown.length > 0]);
+  // If they do not fit, the newest is the one in view.
+  return el(".announcement", { role: "status" }, shown.map(announcementView).reverse());
+}
+
+/** @param {import("./announcements.js").Announcement} shown */
+function announcementView(shown) {
+  const { title, outcome, details, isFailure, time } = shown;
+  return el(isFailure ? ".failure" : "div", { key: shown },
+    el("div",
+      el("strong", title, outcome && ` – ${outcome}`),
+      details.map((line, index) => el("p.muted", isFailure && index === 0 ? h(Reason, { message: line }) : line)),
+    ),
+    el("time.muted", shortTime(time)),
+    el("button.icon-button", { title: "Dismiss", onClick: () => dismiss(shown) }, icon("close")),
+  );
 }

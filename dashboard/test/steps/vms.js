@@ -38,7 +38,16 @@ export async function editSendsOnlyChanges(page) {
   assert.equal(await field(page, "cpus").inputValue(), "2");
   await submit(page, "Save");
   await see(page, ".notice", "Restart it to apply cpus=2");
+  const warning = page.locator(".announcement > div", { hasText: "needs a restart" });
+  await warning.waitFor();
+  await page.evaluate(() => scrollTo(0, document.body.scrollHeight));
+  const [main, bar] = [await page.locator("main").boundingBox(), await warning.boundingBox()];
+  assert(main && bar && main.y + main.height <= bar.y + 1, "the announcement covers the page");
+  // No reading time passes behind a form, so only the VM's status can end the warning.
   await press(page, "Edit");
+  await field(page, "cpus").waitFor();
+  blixard("set", "web", "cpus=1");
+  await warning.waitFor({ state: "detached" });
   await field(page, "cpus").fill("");
   await field(page, "memory").fill("");
   await field(page, "tags").fill("prod");

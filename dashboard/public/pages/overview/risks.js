@@ -6,10 +6,10 @@ import { useStore } from "../../live/store.js";
 import { execute, messageOf, read } from "../../tree/client.js";
 import { quoteValue } from "../../tree/commands.js";
 import { parseFields } from "../../tree/parse.js";
+import { announce } from "../../ui/announcements.js";
 import { el } from "../../ui/element.js";
 import { count } from "../../ui/format.js";
 import { card } from "../../ui/layout.js";
-import { announce } from "../../ui/overlays.js";
 import { badge } from "../../ui/states.js";
 import { h } from "../../vendor/preact.js";
 
