@@ -120,6 +120,16 @@ test("a form sends changes, and resets what is cleared", () => {
   assert.deepEqual(sent, [["vlan", "0"], ["allow", "22"], ["allow", "80"]]);
 });
 
+test("a list loses the spaces around its commas, and a text keeps them", () => {
+  /** @type {Field[]} */
+  const fields = [
+    { name: "tags", help: "", control: "line", form: "LABEL,..." },
+    { name: "note", help: "", control: "text", form: "TEXT" },
+  ];
+  const sent = assignmentsOf(fields, { tags: " dev, ci ,x", note: "a, b" }, {});
+  assert.deepEqual(sent, [["tags", "dev,ci,x"], ["note", "a, b"]]);
+});
+
 test("a final Enter adds no argument, and a saved empty one stays", () => {
   /** @type {Field[]} */
   const fields = [{ name: "argv", help: "", control: "text", form: "WORDS" }];

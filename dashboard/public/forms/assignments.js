@@ -16,10 +16,15 @@ export function assignmentsOf(fields, values, { current = {}, resets = {} }) {
     const typed = form === "WORDS" ? values[name]?.replace(/\n$/, "") : values[name];
     const text = typed || (current[name] ? resets[name] : undefined);
     if (text === undefined || text === current[name]) continue;
-    for (const value of split(control, text)) assignments.push([name, value]);
+    for (const value of split(control, hasCommas(form) ? text.replace(/\s*,\s*/g, ",") : text)) {
+      assignments.push([name, value]);
+    }
   }
   return assignments;
 }
+
+/** Whether a value is a list with commas, in which the tree takes no spaces. */
+const hasCommas = (form = "") => form.endsWith(",...") || ["LIST", "RANGES", "VMS"].includes(form);
 
 /** @param {Field["control"]} control @param {string} text */
 function split(control, text) {
