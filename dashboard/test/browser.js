@@ -41,6 +41,7 @@ await runSteps([
   sessions.logInOnce,
   vms.createAndStartVm,
   vms.editSendsOnlyChanges,
+  vms.fileSystemsKeepClearOfTheBorder,
   lists.seeChangesFromTheShell,
   lists.resumeAfterLostConnection,
   lists.deleteSeveralVms,

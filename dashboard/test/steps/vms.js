@@ -127,6 +127,19 @@ export async function drivesTakeOnlyIsos(page) {
   await row(page, "installer").waitFor({ state: "detached" });
 }
 
+/** The guest has no disk, so the page is given a file system. @param {Page} page */
+export async function fileSystemsKeepClearOfTheBorder(page) {
+  const json = { file_systems: [{ path: "/data", percent: 50, size: 2048, used: 1024 }] };
+  await page.route("**/tree/vms/*/json", (route) => route.fulfill({ json }));
+  await openTab(page, "Status");
+  await page.locator(".summary").waitFor({ state: "detached" });
+  await openTab(page, "Summary");
+  const card = page.getByRole("region", { name: "File systems" });
+  const [path, title] = [await card.locator("code").boundingBox(), await card.locator("h2").boundingBox()];
+  assert.equal(path?.x, title?.x);
+  await page.unroute("**/tree/vms/*/json");
+}
+
 /** @param {Page} page */
 export async function typeAtTheConsole(page) {
   await follow(page, "Overview");

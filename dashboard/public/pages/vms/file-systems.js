@@ -15,9 +15,9 @@ export function FileSystems({ object }) {
   // Only a file system that fills up or is freed causes an event.
   const { data: all = [] } = useFile(object, "json", parse, { everyMs: USAGE_INTERVAL_MS });
   if (all.length === 0) return null;
-  return card("File systems", all.map(({ path, percent, size, used }) =>
-    el("div",
+  return card("File systems", el(".meters", all.map(({ path, percent, size, used }) =>
+    el(".meter",
       el("span.spread", el("code", path), el("span.muted", `${percent}%, ${bytes(used)} of ${bytes(size)}`)),
       usageBar(percent / 100),
-    )));
+    ))));
 }
