@@ -83,6 +83,8 @@ interface Schema {
 
 interface Field {
   name: string;
+  /** A page adds it where the name would not do. */
+  label?: string;
   help: string;
   control: "line" | "text" | "list" | "choice";
   form?: string;

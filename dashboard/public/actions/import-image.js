@@ -14,23 +14,35 @@ import { transferProgress } from "../ui/gauges.js";
 import { segments } from "../ui/layout.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
-import { isAdmin, offeredFields } from "./offers.js";
+import { offeredFields } from "./offers.js";
 
 /** The first attribute is required: without it, the import would wait for an upload. @type {Fields} */
 const SOURCES = {
-  Catalogue: "catalogue name mirror",
-  Upload: "name sha256",
-  URL: "url name sha256 secret",
-  Snapshot: "from name",
+  Catalogue: "catalogue name mirror firmware users",
+  Container: "url name secret users",
+  Upload: "name sha256 firmware users",
+  URL: "url name sha256 secret firmware users",
+  Snapshot: "from name firmware users",
 };
+const CONTAINER_URL = {
+  label: "Container image",
+  help: "as for docker pull, such as nginx:1.27 or ghcr.io/owner/app; also a docker:// or oci:// URL",
+};
+
+/** @param {Assignment} assignment @returns {Assignment} */
+const withRegistryScheme = ([name, value]) =>
+  [name, name === "url" && !value.includes("://") ? `docker://${value}` : value];
 
 /** @param {CreateProps} props */
 export function ImportDialog({ title, tables }) {
   const [source, setSource] = useState("Catalogue");
   const [file, setFile] = useState(/** @type {File | undefined} */ (undefined));
   const [sentBytes, setSentBytes] = useState(0);
-  const names = [...SOURCES[source].split(" "), "firmware", "users"];
-  const fields = pick(offeredFields(tables.fields.images), names).map((field) => {
+  const offered = offeredFields(tables.fields.images);
+  const sources = Object.keys(SOURCES).filter((each) => pick(offered, SOURCES[each].split(" ", 1)).length > 0);
+  const names = SOURCES[source].split(" ");
+  const fields = pick(offered, names).map((field) => {
+    if (source === "Container" && field.name === "url") return { ...field, ...CONTAINER_URL, required: true };
     if (field.name !== "name") return { ...field, required: field.name === names[0] };
     return { ...field, help: "its name in this cluster", required: source !== "Catalogue" };
   });
@@ -39,6 +51,7 @@ export function ImportDialog({ title, tables }) {
   const toSteps = (assignments) => {
     const { name, catalogue } = Object.fromEntries(assignments);
     if (catalogue && !name) return [writeStep(createCommand("images", [["name", catalogue], ...assignments]))];
+    if (source === "Container") return [writeStep(createCommand("images", assignments.map(withRegistryScheme)))];
     if (source !== "Upload" || !file) return [writeStep(createCommand("images", assignments))];
     const command = uploadCommand(file, assignments);
     const run = async () => {
@@ -52,7 +65,8 @@ export function ImportDialog({ title, tables }) {
     title,
     submitLabel: "Import",
     intro: [
-      segments(Object.keys(SOURCES).filter((each) => each !== "URL" || isAdmin()), source, setSource),
+      segments(sources, source, setSource),
+      source === "Upload" && el("p.muted", "A disk image, an ISO, or a container image from docker save."),
       source === "Upload" && el("input", {
         type: "file",
         required: true,

@@ -48,7 +48,7 @@ const isCheckbox = (field) => field.default === "yes" || field.default === "no";
 export function fieldView(field, value, onChange, vm) {
   const { name, control } = field;
   const identity = { id: `field-${name}`, "aria-describedby": `help-${name}` };
-  const label = el("label", { for: identity.id }, labelOf(name));
+  const label = el("label", { for: identity.id }, field.label ?? labelOf(name));
   const help = el("small.muted", { id: `help-${name}` },
     capitalised(field.help), control === "list" && "; one per line",
     SCHEDULES.includes(name) && !field.help.includes("UTC") && "; without a zone, times are in UTC");

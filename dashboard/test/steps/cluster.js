@@ -61,6 +61,9 @@ export async function uploadImage(page) {
   const buffer = Buffer.concat([Buffer.alloc(64 * 1024), randomBytes(1024 * 1024)]);
   await follow(page, "Images");
   await press(page, "Import image");
+  await press(page, "Container");
+  await fill(page, { url: "redis:8", name: "cache" });
+  await see(page, "dialog code", "blixard image import cache docker://redis:8");
   await press(page, "Upload");
   await page.getByLabel("Image file").setInputFiles({ name: "disk.raw", mimeType: "application/octet-stream", buffer });
   await field(page, "name").fill("uploaded");
