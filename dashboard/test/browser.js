@@ -60,6 +60,7 @@ await runSteps([
   commands.creationsRunInAShell,
   ...(process.argv.includes("--all") ? longSteps : []),
   vms.typeAtTheConsole,
+  vms.publishedPortIsALink,
   vms.followAndFilterTheLog,
   sessions.offersFollowRights,
 ]);

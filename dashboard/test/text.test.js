@@ -14,6 +14,7 @@ import {
   parseAttributes, parseBackupName, parseEvents, parseFields, parseSize, parseTable, splitWords,
 } from "../public/tree/parse.js";
 import { bytes, plainText, printable, withoutOverlap } from "../public/ui/format.js";
+import { portUrl } from "../public/ui/port-url.js";
 
 const VALUES = ["plain", "", "a b", "it's", "''", '"', "$HOME `id` it's", "a\nb", "a\\nb\\", "#!*", "~", "=ls", "é"];
 
@@ -184,4 +185,26 @@ test("dependents stop first, and a cycle keeps its order", () => {
   };
   assert.equal(order("db", "app db", "other", "web app db"), "other web app db");
   assert.equal(order("a b", "b a", "c a"), "c a b");
+});
+
+test("a published port's link leads to its node, and does not take the login along", () => {
+  /** @type {[rule: string, page: string, isOwnNode: boolean, nodeAddress: string, url?: string][]} */
+  const cases = [
+    ["8080:80", "http://127.0.0.1", true, "", "http://vm-3.localhost:8080/"],
+    ["8080:80", "http://127.0.0.1", true, "10.0.0.1!5640", "http://10.0.0.1:8080/"],
+    ["8080:80", "http://10.0.0.1", true, "10.0.0.1!5640"],
+    ["8080:80", "https://a.example", true, "10.0.0.1!5640", "http://a.example:8080/"],
+    ["8443:443", "https://a.example", true, "10.0.0.1!5640", "https://10.0.0.1:8443/"],
+    ["[::]:8080:80", "https://a.example", false, "fd00::2!5640", "http://[fd00::2]:8080/"],
+    ["10.0.0.9:8080:80", "https://a.example", false, "10.0.0.2!5640", "http://10.0.0.9:8080/"],
+    ["127.0.0.1:8080:80", "http://localhost", true, "10.0.0.1!5640", "http://vm-3.localhost:8080/"],
+    ["127.0.0.1:8080:80", "http://localhost", false, "10.0.0.2!5640"],
+    ["127.0.0.1:8080:80", "https://a.example", true, "10.0.0.1!5640"],
+    ["8080:80/udp", "https://a.example", true, ""],
+    ["8080-8081:80-81", "https://a.example", true, ""],
+    ["2222:22", "https://a.example", true, ""],
+  ];
+  for (const [rule, page, isOwnNode, nodeAddress, url] of cases) {
+    assert.equal(portUrl(rule, "3", { page: new URL(page), isOwnNode, nodeAddress }), url, `${rule} from ${page}`);
+  }
 });

@@ -90,6 +90,10 @@ export const hostdevs = statusList("hostdevs");
 export const vms = numberedList("vms");
 export const jobs = numberedList("jobs");
 export const nodes = new Resource(() => readTable("nodes/list"), { subjects: ["nodes"] });
+export const nodeAddresses = new Resource(async () => {
+  const all = parseObjects(await read("nodes/json"));
+  return new Map(all.map(({ name, address }) => [name, address]));
+}, { subjects: ["nodes"] });
 export const images = new Resource(() => read("images/json").then(parseObjects), { subjects: ["images"] });
 export const queues = new Resource(() => readTable("jobs/queues/list"), { subjects: ["jobs"] });
 export const nodeUsage = filePerNode("usage", parseTable);

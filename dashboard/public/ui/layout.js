@@ -22,7 +22,7 @@ export const tagList = (tags) => tags && el("span.row", tags.split(",").map((tag
   el("a.tag", { href: `#/vms?filter=tag=${encodeURIComponent(tag)}` }, tag)));
 
 /** A guest serves that page, so it gets no handle on this one. @param {string} url */
-export const webLink = (url) => el("a", { href: url, target: "_blank", rel: "noopener noreferrer" }, url);
+export const webLink = (url, text = url) => el("a", { href: url, target: "_blank", rel: "noopener noreferrer" }, text);
 
 /**
  * @param {string} iconName

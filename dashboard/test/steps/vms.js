@@ -156,6 +156,15 @@ export async function typeAtTheConsole(page) {
 }
 
 /** @param {Page} page */
+export async function publishedPortIsALink(page) {
+  blixard("set", "web", "publish=18081:80");
+  const addresses = page.waitForResponse("**/nodes/json");
+  await openTab(page, "Network");
+  await (await addresses).finished();
+  await page.locator("a[href='http://vm-1.localhost:18081/']").waitFor();
+}
+
+/** @param {Page} page */
 export async function followAndFilterTheLog(page) {
   await openTab(page, "Logs");
   await see(page, "pre.output", /^Started at .*Linux version/s);

@@ -5,6 +5,7 @@ import { parseFields } from "../../tree/parse.js";
 import { el } from "../../ui/element.js";
 import { capitalised, dateTime, plural, shortTime, size } from "../../ui/format.js";
 import { card, item, link, nodeLink, webLink } from "../../ui/layout.js";
+import { publishedPorts } from "./ports.js";
 
 /** @type {Fields} */
 const STATE_DETAILS = {
@@ -65,10 +66,11 @@ function diskText({ image, disk, volumes }) {
 }
 
 /** @param {Fields} vm */
-function networkText({ pool, publish, allow, egress }) {
+function networkText(vm) {
+  const { pool, publish, allow, egress } = vm;
   return [
     `It is in pool ${pool}.`,
-    publish && ` Its host forwards ${publish.replaceAll(" ", ", ")}.`,
+    publish && [" Its host forwards ", publishedPorts(vm).map((port, index) => [index > 0 && ", ", port]), "."],
     (allow || egress) && " Rules limit its traffic.",
   ];
 }

@@ -11,6 +11,7 @@ import { badge, shownState } from "../../ui/states.js";
 import { BrowsableTable } from "../../ui/browsable-table.js";
 import { useMemo } from "../../vendor/hooks.js";
 import { h } from "../../vendor/preact.js";
+import { publishedPorts } from "./ports.js";
 
 /** @type {Column[]} */
 const COLUMNS = [
@@ -21,7 +22,7 @@ const COLUMNS = [
   { key: "image", title: "Image", isOptional: true },
   { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
   { key: "ip", title: "Address", isOptional: true },
-  { key: "publish", title: "Ports", isOptional: true, cell: ({ publish }) => publish?.replaceAll(",", " ") },
+  { key: "publish", title: "Ports", isOptional: true, cell: (vm) => el("span.row", publishedPorts(vm)) },
   { key: "cpu", title: "CPU", isNumeric: true, cell: ({ cpu }) => cpu && percent(Number(cpu)) },
   { key: "used", title: "Memory", isNumeric: true, isOptional: true, cell: memoryCell },
   { key: "owner", title: "Owner", isOptional: true },

@@ -9,6 +9,7 @@ import { el } from "../../ui/element.js";
 import { joined, plural, shortTime } from "../../ui/format.js";
 import { card, item, itemList, webLink, whenLoaded } from "../../ui/layout.js";
 import { h } from "../../vendor/preact.js";
+import { publishedPorts } from "./ports.js";
 
 /** @param {string | undefined} rules with spaces between them */
 const ruleList = (rules) => rules && el(".row.prose", rules.split(" ").map((rule) => el("code.rule", rule)));
@@ -30,7 +31,7 @@ export function Network({ object, vm }) {
         webText(vm, ports), vm.url && el("p.prose", webLink(vm.url))),
       section("Published ports", ["publish"],
         vm.publish ? "Its host forwards these ports, as HOST:GUEST." : "Its host forwards no port to it.",
-        ruleList(vm.publish)),
+        vm.publish && el(".row.prose", publishedPorts(vm).map((port) => el("code.rule", port)))),
       section("Incoming", ["allow"],
         vm.allow ? "Only these ports are open." : "All of its ports are open to whoever can reach its address.",
         ruleList(vm.allow)),
