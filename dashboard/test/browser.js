@@ -57,6 +57,7 @@ await runSteps([
   cluster.nameHostdev,
   sessions.admitUserAndNode,
   commands.everyVerbHasItsCommand,
+  commands.helpHasNoAttributeSyntax,
   commands.creationsRunInAShell,
   ...(process.argv.includes("--all") ? longSteps : []),
   vms.typeAtTheConsole,

@@ -1,5 +1,6 @@
 // The resources that several pages share.
 
+import { reword } from "../forms/wording.js";
 import { isNotFound, read } from "../tree/client.js";
 import { parseFields, parseObjects, parseTable } from "../tree/parse.js";
 import { Resource } from "./resource.js";
@@ -105,4 +106,4 @@ export const secrets = new Resource(() => read("secrets/json").then(parseObjects
 export const catalogue = new Resource(() => readTable("catalogue/list"));
 
 /** @type {Resource<Schema>} */
-export const schema = new Resource(() => read("schema").then(JSON.parse));
+export const schema = new Resource(() => read("schema").then(JSON.parse).then(reword));

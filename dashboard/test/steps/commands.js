@@ -1,7 +1,8 @@
-// The commands that the forms show are run.
+// What the forms show: their commands are run, and their help is checked.
 
 import assert from "node:assert/strict";
 import { execSync, spawnSync } from "node:child_process";
+import { reword } from "../../public/forms/wording.js";
 import { createCommand, verbCommand } from "../../public/tree/commands.js";
 import { blixard } from "../support.js";
 
@@ -36,6 +37,16 @@ export async function everyVerbHasItsCommand() {
     }
   }
   assert.deepEqual(failures, []);
+}
+
+/** A new help text with an attribute's syntax needs other words in forms/wording.js. */
+export async function helpHasNoAttributeSyntax() {
+  const { fields, verbs } = reword(JSON.parse(blixard("cat", "schema")));
+  const allVerbs = Object.values(verbs).flat();
+  const allFields = [...Object.values(fields).flat(), ...allVerbs.flatMap((verb) => verb.fields)];
+  const texts = [...allVerbs.map(({ help }) => help), ...allFields.flatMap((one) => [one.help, one.default ?? ""])];
+  // After a comma, it is a part of the value that the user types.
+  assert.deepEqual([...new Set(texts.filter((text) => /(^|[ (])[a-z][a-z\d-]*=/.test(text)))], []);
 }
 
 export async function creationsRunInAShell() {
