@@ -91,7 +91,7 @@ export async function verbsFallBackToCtl(page) {
   }));
   await page.reload();
   await press(page, "Edit");
-  await fill(page, { tags: "older" });
+  await fill(page, { tags: "prod, older" });
   await submit(page, "Save");
   await see(page, ".announcement", "Edit: shop – accepted");
   await see(page, ".page-header .tag", "older");

@@ -93,7 +93,9 @@ export async function editRows(page) {
   await control(page, "Directory").fill("/old");
   await control(page, "Volume").selectOption("app-data");
   await page.getByLabel("Read-only").last().check();
-  await submit(page, "Save");
+  await press(page.getByRole("dialog"), "Save");
+  await press(page.getByRole("alertdialog"), "Go on");
+  await see(page, ".announcement", "Edit: app – done");
   const words = blixard("cat", "vms/app/spec").match(/(env|mount)=\S+/g);
   assert.deepEqual(words, ["env='KEY:=a\\n\\nb'", "mount=app-new:/data", "mount=app-data:/old:ro"]);
 }
