@@ -22,7 +22,7 @@ const COLUMNS = [
   { key: "image", title: "Image", isOptional: true },
   { key: "node", title: "Node", cell: ({ node }) => nodeLink(node) },
   { key: "ip", title: "Address", isOptional: true },
-  { key: "publish", title: "Ports", isOptional: true, cell: (vm) => el("span.row", publishedPorts(vm)) },
+  { key: "publish", title: "Ports", isOptional: true, cell: (vm) => vm.publish && el("span.row", publishedPorts(vm)) },
   { key: "cpu", title: "CPU", isNumeric: true, cell: ({ cpu }) => cpu && percent(Number(cpu)) },
   { key: "used", title: "Memory", isNumeric: true, isOptional: true, cell: memoryCell },
   { key: "owner", title: "Owner", isOptional: true },
