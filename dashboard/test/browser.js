@@ -63,5 +63,6 @@ await runSteps([
   vms.typeAtTheConsole,
   vms.publishedPortIsALink,
   vms.followAndFilterTheLog,
+  vms.snapshotHasItsNote,
   sessions.offersFollowRights,
 ]);

@@ -131,6 +131,10 @@ test("a list loses the spaces around its commas, and a text keeps them", () => {
   assert.deepEqual(sent, [["tags", "dev,ci,x"], ["note", "a, b"]]);
 });
 
+test("a line of spaces is not sent", () => {
+  assert.deepEqual(assignmentsOf([{ name: "note", help: "", control: "line" }], { note: " " }, {}), []);
+});
+
 test("a final Enter adds no argument, and a saved empty one stays", () => {
   /** @type {Field[]} */
   const fields = [{ name: "argv", help: "", control: "text", form: "WORDS" }];

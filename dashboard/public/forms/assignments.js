@@ -14,7 +14,8 @@ export function assignmentsOf(fields, values, { current = {}, resets = {} }) {
     if (values[name] === current[name]) continue;
     // A final Enter ends the last argument. It does not begin an empty one.
     const typed = form === "WORDS" ? values[name]?.replace(/\n$/, "") : values[name];
-    const text = typed || (current[name] ? resets[name] : undefined);
+    const isBlank = control === "line" && !typed?.trim();
+    const text = (!isBlank && typed) || (current[name] ? resets[name] : undefined);
     if (text === undefined || text === current[name]) continue;
     for (const value of split(control, hasCommas(form) ? text.replace(/\s*,\s*/g, ",") : text)) {
       assignments.push([name, value]);

@@ -46,6 +46,11 @@ const FIELDS = {
   "vms restore-after": "for failover from a backup: how long to wait for a lost node; make it longer than a reboot",
   "vms fork": "in place of an image: start a running copy of a snapshot with memory",
   "vms stop grace": "how long to wait for the guest; by default, the time in the VM's settings",
+  "vms snapshot note": {
+    control: "line",
+    form: "TEXT",
+    help: "optional: why you take it, in up to 200 characters; every user can read it",
+  },
   "vms update protected": "whether to update it even if it is protected",
   "vms update snapshot": "the VMs that it waits for, and that get a snapshot too",
   "ipam bridge": "put guests on this existing bridge of each host; the pool then needs a range or reserved addresses",

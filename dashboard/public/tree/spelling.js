@@ -24,7 +24,7 @@ const SPELLINGS = {
       snapshot: "--snapshot",
     },
   },
-  "vms snapshot": { command: "snapshot create", operands: ["name"], flags: { memory: "--memory" } },
+  "vms snapshot": { command: "snapshot create", operands: ["name"], flags: { memory: "--memory", note: "--note" } },
   "vms revert": { command: "snapshot revert", operands: ["name"], flags: { "with-image": "--with-image" } },
   "vms remove-snapshot": { command: "snapshot delete", operands: ["name"], flags: {} },
   "vms clone": { command: "clone", operands: ["name"], flags: { "with-image": "--with-image" } },

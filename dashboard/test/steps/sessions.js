@@ -30,7 +30,8 @@ export async function offersFollowRights(page) {
   blixard("user", "set", "vic", "within=vms/web");
   await page.reload();
   await see(page, ".verbs button", "Stop");
-  assert.deepEqual(await page.locator(".verbs button").allTextContents(), ["Stop", "Restart", "Pause", "Kill"]);
+  const offered = await page.locator(".verbs button").allTextContents();
+  assert.deepEqual(offered, ["Stop", "Restart", "Pause", "Suspend", "Snapshot", "Kill"]);
   await follow(page, "VMs");
   await see(page, "tr", "web");
   assert.equal(await page.locator("tbody tr").count(), 1);

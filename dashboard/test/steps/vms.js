@@ -19,7 +19,7 @@ export async function createAndStartVm(page) {
   await field(page, "ssh-key").waitFor({ state: "detached" });
   await page.getByRole("button", { name: "Medium" }).click();
   await see(page, "dialog code", "cpus=2 memory=4G disk=20G");
-  await fill(page, { name: "Web", cpus: "", memory: "128M", disk: "" });
+  await fill(page, { name: "Web", cpus: "", memory: "128M", disk: "8M" });
   await assert.rejects(submit(page, "Launch"), /invalid name 'Web'/);
   await field(page, "name").fill("web");
   await see(page, "dialog code", "blixard launch tiny web memory=128M");
@@ -55,6 +55,20 @@ export async function editSendsOnlyChanges(page) {
   await submit(page, "Save");
   await see(page, ".page-header .tag", "prod");
   assert.doesNotMatch(await page.locator(".verbs .row").first().textContent() ?? "", /Start|Cancel migration|Resume/);
+}
+
+/** @param {Page} page */
+export async function snapshotHasItsNote(page) {
+  await openTab(page, "Snapshots");
+  await press(page.getByRole("region", { name: "Snapshots" }), "Snapshot");
+  await fill(page, { name: "first" });
+  await see(page, "dialog code", /^blixard snapshot create web first$/);
+  await fill(page, { note: "Ann's <b>first</b>, as it was" });
+  await submit(page, "Snapshot");
+  await see(page, ".items .note", "Ann's <b>first</b>, as it was");
+  blixard("cat", "vms/web/wait");
+  blixard("snapshot", "delete", "web", "first");
+  await openTab(page, "Console");
 }
 
 /** @param {Page} page */
@@ -127,7 +141,7 @@ export async function drivesTakeOnlyIsos(page) {
   await row(page, "installer").waitFor({ state: "detached" });
 }
 
-/** The guest has no disk, so the page is given a file system. @param {Page} page */
+/** The guest mounts no disk, so the page is given a file system. @param {Page} page */
 export async function fileSystemsKeepClearOfTheBorder(page) {
   const json = { file_systems: [{ path: "/data", percent: 50, size: 2048, used: 1024 }] };
   await page.route("**/tree/vms/*/json", (route) => route.fulfill({ json }));

@@ -25,12 +25,15 @@ export function Snapshots({ object, vm }) {
 }
 
 /** @param {Fields} vm @param {Fields} snapshot */
-function snapshotItem(vm, { name, state, created, origin, memory, stored, image }) {
+function snapshotItem(vm, { name, state, created, origin, memory, stored, image, note }) {
   const hasOtherImage = Boolean(image) && image !== "-" && image !== vm.image;
   const hasMemory = memory !== "no";
   return item("snapshot", [name, state !== "ready" && badge(state), origin !== "user" && el("span.tag", origin)],
-    joined(dateTime(created), `${size(stored)} of disk`, hasMemory && `${size(memory)} of memory`,
-      hasOtherImage && `image ${image}`),
+    [
+      note && el("p.note", note),
+      joined(dateTime(created), `${size(stored)} of disk`, hasMemory && `${size(memory)} of memory`,
+        hasOtherImage && `image ${image}`),
+    ],
     [
       state === "ready" && mayControl(vm) && browseButton({
         version: `${vm.name || vm.id}/${name}`, title: `Snapshot ${name} of ${vm.name || vm.id}`, vm: vm.name || vm.id,
