@@ -40,11 +40,20 @@ is_summary() { [ -n "${BLIXARD_BENCH_ROWS-}" ]; }
 
 # row WORK FIGURE UNIT [PEER FIGURE]: prints a result, and records it for a summary.
 row() {
+    if [ -z "$2" ] || [ -z "${5-none}" ]; then
+        echo "no figure for $1" >&2
+        return 1
+    fi
     echo "$1: $2 $3${4+; $4: $5 $3}"
     if is_summary; then printf '%s\t%s\t%s\t%s\t%s\n' "$1" "$2" "$3" "${4-}" "${5-}" >>"$BLIXARD_BENCH_ROWS"; fi
 }
 
-median() { for _ in 1 2 3; do "$@"; done | sort -n | sed -n 2p; }
+# Prints nothing if a round fails, so that the row has no figure.
+median() {
+    local figures=()
+    for _ in 1 2 3; do figures+=("$("$@")") || return; done
+    printf '%s\n' "${figures[@]}" | sort -n | sed -n 2p
+}
 
 start_node() {
     ip address replace 192.0.2.1/32 dev lo
@@ -62,5 +71,7 @@ certificate() {
         -keyout "$work/server.key" -out "$work/server.pem" 2>/dev/null
 }
 
-# Prints the requests per second in wrk's output. Errors go to standard error.
-rate_of_wrk() { awk '/^Requests/ { print int($2) } /Non-2xx|errors/ { print >"/dev/stderr" }'; }
+# Prints the requests per second in wrk's output. Fails if a request has, because errors are often faster than replies.
+rate_of_wrk() {
+    awk '/Non-2xx|errors/ { print >"/dev/stderr"; exit 1 } /^Requests/ { print int($2) }'
+}
