@@ -148,7 +148,8 @@ async fn save_disks(
     // Unlike Blixard's own agent, it runs the guest's hooks, and may be configured not to freeze.
     if vm.guest_agent.is_some() && vm.snapshot(&snapshot).is_some_and(|snapshot| !snapshot.frozen) {
         note(format!(
-            "warning: qemu-guest-agent did not freeze VM {id}, so the backup is like a disk after a power cut"
+            "warning: qemu-guest-agent did not freeze VM {}, so the backup is like a disk after a power cut",
+            vm.label()
         ));
     }
     if let Some(name) = vm.snapshot(&snapshot).and_then(|snapshot| snapshot.image.as_ref()) {

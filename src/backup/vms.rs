@@ -35,7 +35,7 @@ pub async fn check_node_up(client: &Cluster, vm: &Vm) -> Result<(), Failure> {
     let Some(name) = &vm.node else { return Ok(()) };
     let node = client.view::<Node>(&format!("nodes/{name}")).await;
     if node.is_ok_and(|node| matches!(node.state, NodeState::Down | NodeState::Lost)) {
-        return Err(Failure::Vm(format!("the node of VM {} is down; try again when it is back", vm.id)));
+        return Err(Failure::Vm(format!("the node of VM {} is down; try again when it is back", vm.label())));
     }
     Ok(())
 }

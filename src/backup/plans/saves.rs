@@ -97,7 +97,8 @@ pub(super) async fn between_runs(client: &Cluster, job: &BackupJob, id: &str, la
     let unpruned = history.iter().filter(|saved| saved.is_extra && saved.created_ms > last_run_ms);
     if unpruned.count() >= BETWEEN_RUNS_MAX {
         return Err(Failure::Vm(format!(
-            "VM {id} has been saved {BETWEEN_RUNS_MAX} times since the plan last pruned; wait for its next run"
+            "VM {} has been saved {BETWEEN_RUNS_MAX} times since the plan last pruned; wait for its next run",
+            vm.label()
         )));
     }
     let plan = ByPlan { name: None, key: &job.key, is_incremental: false };

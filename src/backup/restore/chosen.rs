@@ -48,7 +48,9 @@ pub(super) async fn restore(
 
 async fn check_has_volumes(client: &Cluster, id: &str) -> Result<(), Failure> {
     let mut names = Vec::new();
-    for attachment in client.vm(id).view().await?.volumes {
+    let vm = client.vm(id).view().await?;
+    let label = vm.label();
+    for attachment in vm.volumes {
         if let Ok(Some(volume)) = volumes::find(client, &attachment.name).await
             && (volumes::is_missing(&volume) || volumes::is_blank(&volume))
         {
@@ -59,7 +61,7 @@ async fn check_has_volumes(client: &Cluster, id: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::Vm(format!(
-        "VM {id} still lacks these volumes: {}; try each with --backup volume_NAME",
+        "VM {label} still lacks these volumes: {}; try each with --backup volume_NAME",
         names.join(", ")
     )))
 }

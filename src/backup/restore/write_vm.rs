@@ -204,14 +204,18 @@ impl Restore<'_> {
     /// The VM keeps its spec and its user data, which may be newer than the backup.
     async fn fill(&self, operation: Operation, id: &str) -> Result<(), Failure> {
         if self.spec.has_given_attributes() {
+            let label = self.client.vm(id).view().await?.label();
             return Err(Failure::Vm(format!(
-                "VM {id} keeps its attributes: leave out ATTR=VALUE, and change them with 'set' in its ctl"
+                "VM {label} keeps its attributes: leave out ATTR=VALUE, and change them with 'blixard set {label}'"
             )));
         }
         self.verify()?;
         let vm = self.client.vm(id).view().await?;
         if vm.state == view::VmState::Asleep {
-            note(format!("warning: VM {id} is asleep; after the restore it stays stopped until you start it"));
+            note(format!(
+                "warning: VM {} is asleep; after the restore it stays stopped until you start it",
+                vm.label()
+            ));
         }
         let mut signals = ShutdownSignals::listen().map_err(Failure::Runtime)?;
         let filling = interruptible(self.client, &mut signals, async {

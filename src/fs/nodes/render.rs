@@ -128,7 +128,10 @@ pub(super) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         text = text.line("problem", format!("{}: {}", problem.part, problem.reason));
     }
     for (vm, reason) in request.state.drain_blockers(node) {
-        text = text.line("stays", format!("vms/{vm}: {reason}"));
+        // The line starts with the number, which scripts read.
+        let name = request.state.vms.get(vm).and_then(|vm| vm.name.as_deref());
+        let name = name.map(|name| format!(" (VM {name})")).unwrap_or_default();
+        text = text.line("stays", format!("vms/{vm}: {reason}{name}"));
     }
     if let Some(image) = request.state.image_to_hand_over(node.id) {
         let successor = request.state.image_handover_target(image).and_then(|id| request.state.nodes.get(id));

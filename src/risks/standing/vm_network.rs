@@ -30,7 +30,7 @@ pub(super) fn confined_user(state: &State, vm: &Vm) -> Option<Warning> {
     let user = vm.spec.users.iter().find(|user| !state.users.is_within_confinement(user, AccessTarget::Vm(vm.id)))?;
     Some(Warning::new(
         format!("user '{user}' is confined to other VMs"),
-        format!("an admin must add vms/{} to the user's within=", vm.id),
+        format!("an admin must add vms/{} to the user's within=", vm.label()),
     ))
 }
 

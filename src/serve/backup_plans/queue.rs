@@ -83,8 +83,10 @@ impl Progress {
         self.round >= run && self.owed_from.is_none_or(|owed_from| owed_from > run)
     }
 
-    pub(super) fn errors(&self) -> Vec<String> {
-        self.errors.iter().map(|(vm, error)| format!("vm {vm}: {error}")).collect()
+    /// `name_of` gives None for a VM that has been deleted.
+    pub(super) fn errors(&self, name_of: impl Fn(VmId) -> Option<String>) -> Vec<String> {
+        let name = |vm: VmId| name_of(vm).unwrap_or_else(|| vm.to_string());
+        self.errors.iter().map(|(vm, error)| format!("vm {}: {error}", name(*vm))).collect()
     }
 }
 
@@ -252,7 +254,8 @@ mod tests {
         queue.end(VmId(2), Some("it broke".to_owned()));
         let progress = queue.progress();
         assert_eq!([10, 20, 30].map(|run| progress.has_settled(run)), [true, false, false]);
-        assert_eq!(progress.errors(), ["vm 2: it broke"]);
+        assert_eq!(progress.errors(|_| None), ["vm 2: it broke"]);
+        assert_eq!(progress.errors(|_| Some("web".to_owned())), ["vm web: it broke"]);
     }
 
     #[test]

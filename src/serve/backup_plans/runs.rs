@@ -76,7 +76,7 @@ impl Runner {
                 () = until(&self.engine, || self.latest_round(plan.id) != round) => false,
             };
             if is_saved {
-                let errors = progress.borrow().errors();
+                let errors = progress.borrow().errors(|id| Some(self.engine.state().vms.get(id)?.label()));
                 return self.finish(plan.id, run, errors).await.map_err(RunError::Failed);
             }
             // One slow VM must not keep the others' backups from being pruned and copied off-site.

@@ -32,7 +32,8 @@ impl State {
             return None;
         }
         let (vm, reason) = self.drain_blockers(node).into_iter().next()?;
-        Some(format!("node '{}' goes on draining, but vm {vm} cannot leave it: {reason}", node.name))
+        let vm = self.vms.get(vm)?.display_name();
+        Some(format!("node '{}' goes on draining, but {vm} cannot leave it: {reason}", node.name))
     }
 
     /// A clean-up counts only when nothing else is left.

@@ -288,9 +288,10 @@ pub(super) fn change_image(state: &State, vm: &mut VmDraft, image: &str, force: 
         check_unprotected(vm)?;
         if let Some(dir) = unmounted_data(vm, state, image).filter(|_| !force) {
             return Err(Refusal::busy(format!(
-                "{} is busy: its data in {dir} would stay behind; first start it with mount+=VOLUME:{dir}, which \
-                 copies the data to a blank volume, or use 'set image={image} force=yes'",
-                vm.display_name()
+                "{} is busy: its data in {dir} would stay behind; first move it to a volume with 'blixard keep {}' \
+                 or mount+=VOLUME:{dir}, or use 'set image={image} force=yes'",
+                vm.display_name(),
+                vm.label()
             )));
         }
     }
