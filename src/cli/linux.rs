@@ -10,6 +10,7 @@ use crate::vms::launch_words::NewVm;
 use crate::{jobs, mount, mount_helper};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::exit_code;
+use blixard_ninep::client::NodeList;
 use blixard_text::Refusal;
 use clap::{Parser, Subcommand};
 use rustix::fs::{MemfdFlags, Mode};
@@ -90,6 +91,13 @@ impl LinuxCommand {
 }
 
 fn mount_at(at: &ConnectArgs, operands: &[String]) -> Result<(), String> {
+    if let [source, target] = operands
+        && is_meant_as_share(source, target)
+    {
+        return Err("'mount' shows the cluster's file tree on this machine; 'blixard share DIR VM:/PATH' mounts a \
+                    directory in a VM"
+            .to_owned());
+    }
     let (nodes, dir) = match operands {
         [dir] => (None, dir),
         [dial, dir, ..] => (Some(dial.parse().map_err(|refusal: Refusal| refusal.message)?), dir),
@@ -97,6 +105,15 @@ fn mount_at(at: &ConnectArgs, operands: &[String]) -> Result<(), String> {
     };
     let (nodes, options) = at.resolve(nodes)?;
     mount::mount(nodes, options, Path::new(dir)).map_err(|error| error.to_string())
+}
+
+/// As in Multipass's `mount ./project dev:/project`. Neither could be a node and its mount point.
+fn is_meant_as_share(source: &str, target: &str) -> bool {
+    if source.parse::<NodeList>().is_err() {
+        return source.starts_with(['.', '/']);
+    }
+    // A directory's name may be a valid host name too.
+    Path::new(source).is_dir() && !Path::new(target).is_dir()
 }
 
 async fn run_dump(at: &ConnectArgs, dump: &Dump) -> Result<ExitCode, Failure> {

@@ -1,10 +1,12 @@
-//! Tips for a command or a flag that Docker, Incus or Proxmox has, and that we spell differently.
+//! Tips for a command or a flag that Docker, Incus, Proxmox, Multipass, Lima or Vagrant has, and that we spell
+//! differently.
 //!
 //! Each is for a command line that has failed to parse, so none changes what a valid one means.
 
+use blixard_text::nearest_or_completed;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Command, Error};
+use clap::{Arg, Command, Error};
 
 /// Stands for any word that has no row and no other explanation.
 const ANY: &str = "*";
@@ -24,28 +26,38 @@ const EVENTS: &str = "'blixard cat events' follows new events; for a VM's past o
 const CATALOGUE: &str = "'blixard cat catalogue/list' lists the cloud images that can be imported by name";
 const COLUMNS: &str = "'blixard list --columns name,image,ports' chooses the columns, and --json prints JSON";
 
+const SHARE: &str =
+    "'blixard share DIR VM:/PATH' mounts a directory of this machine in a VM, until you end that command";
+const SNAPSHOT: &str = "'blixard snapshot create VM [NAME]' takes a snapshot";
+const REVERT: &str = "'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot";
+const DEFAULTS: &str = "only a VM has 'unset'; give the default to 'set', whose --help lists it";
+
 /// The command, the words that it does not know, and the tip. `vm start` has the rows of `start`.
 const TIPS: &[(&str, &str, &str)] = &[
     ("", "create init deploy", LAUNCH),
     ("", "pull load import", IMPORT),
     ("", "rmi", "'blixard image delete IMAGE' deletes an image"),
-    ("", "search catalogue", CATALOGUE),
+    ("", "search catalogue find", CATALOGUE),
     ("", "audit", "'blixard cat log' prints the audit trail, and 'blixard sql' queries the history"),
     ("", "df du", "'blixard storage list' shows the space of each storage, and 'blixard node list' that of the nodes"),
     ("", "build buildx", "'blixard image build NAME DIR' builds an image from a Dockerfile"),
     ("", "compose down push", DOCKER_IN_VM),
     ("", "container containers instance", "leave this word out, as in 'blixard list' or 'blixard stop VM'"),
-    ("", "config", SET),
+    ("", "config configure modify", SET),
     ("", "upgrade", "'blixard update VM' gives a container the newest version of its image"),
     ("", "resize", "'blixard set VM disk=+5G' grows a disk, and 'blixard set VM memory=2G' changes the memory"),
     ("", "tag label", "'blixard set VM tags+=TAG' tags a VM"),
     ("", "shutdown halt poweroff", "'blixard stop VM' shuts a VM down, and 'blixard kill VM' stops it at once"),
-    ("", "reboot reset", "'blixard restart VM' restarts a VM"),
+    ("", "reboot reset reload", "'blixard restart VM' restarts a VM"),
     ("", "unpause wake", "'blixard resume VM' lets a VM run again"),
     ("", "destroy del", "'blixard delete VM' deletes a VM; with --force it may be running"),
     ("", "describe get", "'blixard show VM' prints a VM's status, and 'blixard list' lists the VMs"),
     ("", "copy", "'blixard clone VM NAME' copies a VM, and 'blixard cp FILE VM:PATH' a file"),
-    ("", "file scp", "'blixard cp FILE VM:PATH' copies a file in, and 'blixard cp VM:PATH FILE' out"),
+    (
+        "",
+        "file scp transfer upload download rsync",
+        "'blixard cp FILE VM:PATH' copies a file in, and 'blixard cp VM:PATH FILE' out",
+    ),
     ("", "move mv", "'blixard migrate VM NODE' moves a VM, and 'blixard rename VM NAME' renames it"),
     (
         "",
@@ -62,7 +74,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "vnc", "'blixard console VM --vnc' serves the screen of a VM with display=vnc"),
     ("", "ip port ports url", "'blixard list --columns name,address,ports,url' shows how to reach each VM"),
     ("", "publish expose", "'blixard set VM publish+=8080:80' publishes a port of a VM on its node"),
-    ("", "port-forward", "'blixard forward VM 8080:80' forwards a port of this machine"),
+    ("", "port-forward tunnel", "'blixard forward VM 8080:80' forwards a port of this machine"),
     ("", "net", "a network is called a pool: see 'blixard pool list'"),
     ("", "stats", "'blixard top' shows the current usage, and 'blixard usage' that of the past"),
     ("", "events monitor history", EVENTS),
@@ -72,12 +84,39 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "system health", "'blixard status' prints the cluster's status, and 'blixard doctor' checks this host"),
     ("", "remote", "'blixard context add NAME NODES' saves another cluster"),
     ("", "ui web gui", "'blixard dashboard' prints a link to the dashboard"),
+    ("", "umount unmount unshare", "end 'blixard share' with Ctrl-C; 'fusermount3 -u DIR' unmounts the tree"),
+    ("", "mounts sync", SHARE),
+    ("", "purge prune", "'blixard delete VM' deletes a VM at once; see also 'blixard image prune --help'"),
+    (
+        "",
+        "recover undelete",
+        "a deleted VM returns from a backup, with 'blixard backup restore DIR'; 'blixard node recover NODE' is for the \
+         VMs of a lost node",
+    ),
+    ("", "wait-ready", "'blixard wait VM' waits until its guest is ready"),
+    ("", "alias aliases unalias", "use an alias of your shell for 'blixard exec VM -- COMMAND'"),
+    ("", "authenticate", "'blixard login' uses single sign-on, and --identity FILE a certificate"),
+    ("", "show-ssh", "'blixard ssh-config VM' prints an entry for ~/.ssh/config"),
+    ("", "protect unprotect", "'blixard set VM protect=yes' refuses its deletion, and protect=no permits it"),
+    ("", "disk disks", "'blixard volume list' lists further disks, and 'blixard set VM disk=+5G' grows the first"),
+    ("", "factory-reset rebuild", "delete the VM and launch it again, or use 'blixard snapshot revert VM SNAPSHOT'"),
+    ("", "start-at-login autostart", "a VM that runs starts again with its host"),
+    ("", "validate", "'blixard diff FILE' checks a spec file, and shows what it would change"),
+    ("", "box", "a box is called an image: see 'blixard image list'"),
+    ("", "package", "'blixard image import NAME from=VM/SNAPSHOT' makes an image of a snapshot"),
+    (
+        "",
+        "provision",
+        "'blixard launch --userdata FILE' provisions a new VM, and 'blixard exec VM -- COMMAND' one that runs",
+    ),
+    ("", "global-status", "'blixard list' lists the VMs of all nodes"),
     ("", "version", "'blixard --version' prints the version"),
     ("launch", "-i -t --interactive --tty", "leave it out, and then open a shell with 'blixard shell NAME'"),
     ("launch", "--rm --ephemeral", RUN_ONCE),
     ("launch", "-c --config", "give attributes, as in 'blixard launch IMAGE NAME cpus=2 memory=2G disk=10G'"),
     ("launch", "-l --label", "tags=TAG,... groups VMs; labels= chooses their nodes"),
     ("launch", "-P --publish-all --expose", "give each port, as in -p 8080:80"),
+    ("launch", "--bridged", "pool=NAME chooses its network; 'blixard pool create --help' has bridged ones"),
     ("launch", "--target", "node=NAME pins the VM to a node"),
     ("launch", "--device --gpus", "hostdev=NAME passes a device through; see 'blixard hostdev list'"),
     ("launch", "--privileged --cap-add", "leave it out: the container has a kernel of its own"),
@@ -96,11 +135,17 @@ const TIPS: &[(&str, &str, &str)] = &[
         "a job takes env=, user=, workdir= and memory=, as in 'blixard run image=IMAGE env=A=1 \"COMMAND\" --follow'; \
          'blixard launch IMAGE NAME' starts a service",
     ),
-    ("exec", "-d --detach", "'blixard run vm=VM \"COMMAND\"' runs a command in the background, as a job"),
+    (
+        "exec",
+        "-d --detach",
+        "'blixard run vm=VM \"COMMAND\"' runs a command in the background, as a job; -w DIR sets the directory",
+    ),
+    ("exec", "--working-directory", "-w DIR sets the directory"),
     ("exec", "--env-file", "give each variable with -e NAME=VALUE"),
     ("exec", "--privileged", "leave it out: the command runs as root"),
     ("list", "--format -c -o --output --no-trunc", COLUMNS),
     ("list", "-f --filter", "give conditions, as in 'blixard list state=running tag=prod'"),
+    ("list", "--snapshots", "'blixard snapshot list VM' lists a VM's snapshots"),
     ("show", ANY, "'blixard show VM --value ip' prints one value; jq can pick from --json"),
     ("set", "-e", "env+=NAME=VALUE adds a variable, and env-=NAME removes one"),
     ("set", "-p", "publish+=8080:80 adds a port, and publish-=8080:80 removes it"),
@@ -115,12 +160,13 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("stop", "--stateful", "'blixard suspend VM' saves its memory"),
     ("restart", "-t --time -f --force", "run 'blixard stop VM --grace 10s', and then 'blixard start VM'"),
     ("kill", "-s --signal", "'blixard exec VM -- kill -HUP PID' signals a process in a guest"),
-    ("delete", "-v --purge", "--volumes deletes its volumes too"),
+    ("delete", "-v", "--volumes deletes its volumes too"),
+    ("delete", "-p --purge", "leave it out: a VM and its disk are deleted at once; --volumes adds its volumes"),
     ("rm", ANY, "'rm' takes a path of the tree; 'blixard delete VM' deletes a VM, with --force even if it runs"),
     ("ls", ANY, "'ls' lists files of the tree; 'blixard list' lists the VMs"),
     ("status", ANY, "'blixard show VM' prints a VM's status"),
     ("top", ANY, "'blixard top' shows all VMs, and 'blixard exec VM -- ps' the processes of one"),
-    ("clone", "--name", "the name is the second operand, as in 'blixard clone VM NAME'"),
+    ("clone", "-n --name", "the name is the second operand, as in 'blixard clone VM NAME'"),
     (
         "jobs",
         "run submit logs log output",
@@ -128,8 +174,10 @@ const TIPS: &[(&str, &str, &str)] = &[
     ),
     ("migrate", "--target", "--to NODE names the target"),
     ("migrate", "--online --live", "leave it out: a running VM keeps running"),
-    ("snapshot", "rollback", "'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot"),
-    ("snapshot", ANY, "'blixard snapshot create VM [NAME]' takes a snapshot"),
+    ("snapshot", "rollback apply pop", REVERT),
+    ("snapshot", "save push take -n --name", SNAPSHOT),
+    ("snapshot", ANY, SNAPSHOT),
+    ("snapshot create", "-n --name --tag", "the name is the second operand, as in 'blixard snapshot create VM NAME'"),
     ("snapshot create", "--stateful --vmstate", "--memory saves the memory too"),
     (
         "restore",
@@ -144,6 +192,10 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("image build", "--platform", "an image is always built for linux/amd64"),
     ("image import", "--alias", "give the name first, as in 'blixard image import NAME FILE'"),
     ("volume", "attach detach mount", ATTACH),
+    ("volume", "prune", "'blixard volume list' shows which are attached, and 'blixard volume delete NAME' deletes one"),
+    ("volume", "unset", DEFAULTS),
+    ("plan", "unset", DEFAULTS),
+    ("cluster", "unset", DEFAULTS),
     ("volume", "resize", "'blixard volume set NAME size=20G' grows a volume"),
     ("storage", "volume", "leave 'storage' out, as in 'blixard volume create NAME size=10G'"),
     ("node", "add create join", "'blixard cluster invite' prints a token with which a host joins"),
@@ -172,6 +224,7 @@ pub(super) fn replace(mut error: Error, tip: &str) -> Error {
 
 /// Improves the error about a word that has no tip of its own. `command` is the one at `path`.
 pub(super) fn add_general(mut error: Error, command: &Command, path: &[&str], word: &str) -> Error {
+    keep_close_suggestion(&mut error, command, word);
     let has_json = command.get_arguments().any(|arg| arg.get_long() == Some("json"));
     if has_json && matches!(word, "--format" | "--output" | "-o") {
         return replace(error, "--json prints JSON");
@@ -186,14 +239,31 @@ pub(super) fn add_general(mut error: Error, command: &Command, path: &[&str], wo
     if let Some(tip) = find(path, ANY) {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
     } else if error.kind() == ErrorKind::InvalidSubcommand && error.get(ContextKind::SuggestedSubcommand).is_none() {
-        let names = Vec::from_iter(command.get_subcommands().filter(|one| !one.is_hide_set()).map(Command::get_name));
         let tip = match path {
             [] => "'blixard -h' lists the usual commands".to_owned(),
-            _ => format!("expected one of: {}", names.join(", ")),
+            _ => format!("expected one of: {}", subcommand_names(command).join(", ")),
         };
         return replace(error, &tip);
     }
     error
+}
+
+/// Replaces clap's guesses, which also offer distant words, such as `rename` for `recover`.
+fn keep_close_suggestion(error: &mut Error, command: &Command, word: &str) {
+    error.remove(ContextKind::SuggestedArg);
+    error.remove(ContextKind::SuggestedSubcommand);
+    if let Some(flag) = word.strip_prefix("--") {
+        let flags = Vec::from_iter(command.get_arguments().filter(|arg| !arg.is_hide_set()).filter_map(Arg::get_long));
+        if let Some(near) = nearest_or_completed(flag, &flags) {
+            error.insert(ContextKind::SuggestedArg, ContextValue::String(format!("--{near}")));
+        }
+    } else if let Some(near) = nearest_or_completed(word, &subcommand_names(command)) {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(near.to_owned()));
+    }
+}
+
+fn subcommand_names(command: &Command) -> Vec<&str> {
+    command.get_subcommands().filter(|one| !one.is_hide_set()).map(Command::get_name).collect()
 }
 
 /// For a subcommand without its command, such as `drain`.
@@ -249,6 +319,10 @@ mod tests {
         assert!(error("zzz").contains("'blixard -h'"));
         assert!(error("launch redis db redis-server --port 7000").contains("arguments go after '--'"));
         assert!(error("lanch").contains("'launch'"));
+        assert!(error("logs web --folow").contains("'--follow'"));
+        for line in ["prefer", "sudoers", "logs web --details", "volume extend data"] {
+            assert!(!error(line).contains("similar"), "{}", error(line));
+        }
         assert!(!error("exec -Z web sh").contains("as a value"));
         assert!(error("write file -Z").contains("use '-- -Z'"));
     }

@@ -86,13 +86,29 @@ pub fn nearest_attribute<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
         ("bios", "firmware"),
         ("ostype", "os"),
         ("health-cmd", "check"),
+        ("disk-size", "disk"),
+        ("memory-size", "memory"),
+        ("memory-limit", "memory"),
+        ("cpu-count", "cpus"),
+        ("cpu-limit", "cpus"),
+        ("environment", "env"),
+        ("comment", "note"),
+        ("working-directory", "workdir"),
+        ("restart-policy", "restart"),
     ];
     let word = word.to_lowercase().replace('_', "-");
-    let mut candidates = known.iter().copied();
-    let synonym = candidates.clone().find(|name| SYNONYMS.contains(&(&word, name)));
-    let shares_start =
-        |name: &&str| word.len().min(name.len()) >= 3 && (name.starts_with(&word) || word.starts_with(name));
-    synonym.or_else(|| nearest(&word, known)).or_else(|| candidates.find(shares_start))
+    let synonym = known.iter().copied().find(|name| SYNONYMS.contains(&(&word, name)));
+    synonym.or_else(|| nearest_or_completed(&word, known))
+}
+
+/// Like [`nearest`], and also completes an abbreviation. A word that only starts like a known one means something
+/// else, as `disk-limit` does beside `disk`.
+pub fn nearest_or_completed<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+    const ABBREVIATION_CHARS_MIN: usize = 3;
+    if let Some(near) = nearest(word, known) {
+        return Some(near);
+    }
+    known.iter().copied().find(|name| word.len() >= ABBREVIATION_CHARS_MIN && name.starts_with(word))
 }
 
 /// The refusal for an unknown word: `invalid KIND 'word': did you mean 'near'? expected one of: a, b, c`.
@@ -115,6 +131,15 @@ mod tests {
         assert_eq!(nearest("CEST", &["EST", "CET"]), Some("CET"));
         assert_eq!(nearest("UCT", &["UTC"]), Some("UTC"));
         assert_eq!(nearest("anti-afinty", &["anti-affinity"]), Some("anti-affinity"));
+    }
+
+    #[test]
+    fn an_attribute_is_completed_but_never_shortened() {
+        let known = ["disk", "memory", "cpus"];
+        assert_eq!(nearest_attribute("mem", &known), Some("memory"));
+        assert_eq!(nearest_attribute("disk_size", &known), Some("disk"));
+        assert_eq!(nearest_attribute("disk-limit", &known), None);
+        assert_eq!(nearest_attribute("memory-swap", &known), None);
     }
 
     #[test]
