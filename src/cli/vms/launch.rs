@@ -16,6 +16,7 @@ use blixard_command::write;
 use blixard_text::{Code, name, size};
 use blixard_userdata::{INPUT_BYTES_MAX, UNCHECKED};
 use clap::Args;
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -64,9 +65,24 @@ impl Launch {
 }
 
 pub(super) async fn run(client: &Cluster, launch: &Launch) -> Result<(), Failure> {
-    let new = launch.words.resolve()?;
+    let new = with_free_name(client, &launch.words.resolve()?).await?;
     let vm = create_and_start(client, launch, &new).await?;
     await_guest(client, launch, &new, &vm).await
+}
+
+/// Numbers a default name that is taken: `tiny`, `tiny-2`, `tiny-3`.
+pub(super) async fn with_free_name(client: &Cluster, new: &NewVm) -> Result<NewVm, Failure> {
+    let mut named = new.clone();
+    if !new.has_default_name {
+        return Ok(named);
+    }
+    let taken = BTreeSet::from_iter(client.vms().await?.into_iter().filter_map(|vm| vm.name));
+    let mut number = 1;
+    while taken.contains(&named.name) {
+        number += 1;
+        named.name = format!("{}-{number}", new.name);
+    }
+    Ok(named)
 }
 
 pub(super) async fn create_and_start(client: &Cluster, launch: &Launch, new: &NewVm) -> Result<Vm, Failure> {
@@ -87,9 +103,12 @@ pub(super) async fn create_and_start(client: &Cluster, launch: &Launch, new: &Ne
     };
     let vm = client.vm(&id);
     if let Err(failure) = start(client, &id, new, userdata.as_deref()).await {
-        return Err(roll_back(&vm, failure).await);
+        return Err(roll_back(&vm, &new.name, failure).await);
     }
     print(format!("{id}\n").as_bytes())?;
+    if new.has_default_name {
+        print_error(format!("note: the VM is named {}", new.name));
+    }
     warn_of_host(client, &vm).await;
     note_small_disk(&image, new);
     if is_iso && !launch.no_wait {
@@ -196,8 +215,7 @@ async fn start(client: &Cluster, id: &str, new: &NewVm, userdata: Option<&str>) 
 
 /// Deletes the VM, so that the corrected command can be run again. A VM that has ever started is kept: the start may
 /// have taken effect after all, or `id=` may have returned an older VM.
-async fn roll_back(vm: &Vm, failure: Failure) -> Failure {
-    let id = vm.name();
+async fn roll_back(vm: &Vm, name: &str, failure: Failure) -> Failure {
     let is_deleted = match vm.view().await {
         Ok(status) if status.state == VmState::Defined => {
             vm.call(&format!("delete version={}", status.version)).await.is_ok()
@@ -206,6 +224,6 @@ async fn roll_back(vm: &Vm, failure: Failure) -> Failure {
     };
     Failure::Vm(match is_deleted {
         true => format!("{failure}; no VM was created"),
-        false => format!("{failure}; VM {id} remains: see 'blixard show {id}'"),
+        false => format!("{failure}; VM {name} remains: see 'blixard show {name}'"),
     })
 }

@@ -27,6 +27,7 @@ pub(crate) async fn run(
     for directory in &new.directories {
         shares.push(share_of(directory, identities)?);
     }
+    let new = &launch::with_free_name(client, new).await?;
     let mut signals = catch_all_signals()?;
     let vm = launch::create_and_start(client, launch, new).await?;
     let status = vm.view().await?;

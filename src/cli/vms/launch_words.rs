@@ -4,6 +4,7 @@ use blixard_command::failure::Failure;
 use blixard_command::kind;
 use blixard_command::output::warn;
 use blixard_text::attrs::shown;
+use blixard_text::{name, size};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ const DOCKER: &str = "Flags as in Docker";
 pub(super) struct LaunchWords {
     /// The image to boot; 'blixard image list' lists them
     image: Option<String>,
-    /// The VM's name, which is also its host name
+    /// The VM's name, which is also its host name; default: the image's, with a number if that is taken
     name: Option<String>,
     /// Attributes such as memory=1G or ssh-key="$(cat KEY.pub)"
     #[arg(value_name = "ATTR=VALUE")]
@@ -43,23 +44,28 @@ pub(super) struct LaunchWords {
     /// Changes nothing: without -v ./DIR, a VM always runs in the background
     #[arg(short = 'd', long = "detach", help_heading = DOCKER)]
     pub(super) detach: bool,
+    /// Multipass's spelling of the name.
+    #[arg(short = 'n', hide = true)]
+    name_flag: Option<String>,
     /// Incus needs it for a VM.
     #[arg(long = "vm", hide = true)]
     _is_vm: bool,
 }
 
 /// The VM that a command line describes.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct NewVm {
     pub(super) image: String,
     pub(super) name: String,
+    /// The user gave none, so `name` is that of the image, and may be taken.
+    pub(super) has_default_name: bool,
     /// The other attributes, not yet quoted.
     pub(super) attrs: Vec<String>,
     pub(super) directories: Vec<SharedDirectory>,
 }
 
 /// `-v ./DIR:/PATH[:ro]`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedDirectory {
     pub(super) dir: PathBuf,
     /// In the guest.
@@ -94,19 +100,36 @@ impl NewVm {
 
 impl LaunchWords {
     pub(super) fn has_directories(&self) -> bool {
-        let long_options =
-            self.image.iter().chain(&self.name).chain(&self.attrs).filter_map(|word| word.strip_prefix("volume="));
+        let words = self.image.iter().chain(&self.name).chain(&self.attrs);
+        let long_options = words.filter_map(|word| word.strip_prefix("volume=").or(word.strip_prefix("mount=")));
         self.mounts.iter().map(String::as_str).chain(long_options).any(is_directory)
     }
 
     pub(super) fn resolve(&self) -> Result<NewVm, Failure> {
         let mut words = Vec::from_iter(self.image.iter().chain(&self.name).chain(&self.attrs).cloned());
+        words.extend(self.name_flag.iter().map(|name| format!("name={name}")));
         let mut arguments = self.arguments.clone();
-        let (Some(image), Some(name)) =
-            (take("image=", &mut words, &mut arguments), take("name=", &mut words, &mut arguments))
-        else {
-            return Err(Failure::InvalidArguments("give an image and a name, as in 'blixard launch debian-12 web'"));
+        let Some(image) = take("image=", &mut words, &mut arguments) else {
+            return Err(Failure::InvalidArguments(
+                "give an image, as in 'blixard launch debian-12 web'; 'blixard image list' lists them",
+            ));
         };
+        let given_name = take("name=", &mut words, &mut arguments);
+        // Released versions take the first word of `launch alpine -- sleep 60` for the name.
+        if let Some(name) = given_name.as_ref().filter(|_| arguments.len() + 1 == self.arguments.len()) {
+            warn(format!("the VM is named '{}'; give a name before -- to make that word an argument", shown(name)));
+        }
+        let has_default_name = given_name.is_none();
+        if has_default_name && words.iter().any(|word| word.starts_with("id=")) {
+            return Err(Failure::InvalidArguments("id= needs a name, so that a repetition means the same VM"));
+        }
+        let name = given_name.unwrap_or_else(|| image.clone());
+        // In Multipass, -d is the size of the disk.
+        if self.detach
+            && let Some(size) = words.iter().chain([&name]).find(|word| is_size(word))
+        {
+            return Err(Failure::Vm(format!("invalid -d {size}: -d takes no value here; write disk={size}")));
+        }
         if let Some(word) = words.iter().find(|word| !word.contains('=')) {
             return Err(Failure::Vm(format!(
                 "invalid attribute '{}': expected ATTR=VALUE; put -- before a container's arguments, and quote values \
@@ -117,9 +140,11 @@ impl LaunchWords {
         let mut attrs = Vec::new();
         let mut mounts = Vec::new();
         for word in words {
-            match word.strip_prefix("volume=") {
+            match word.split_once('=') {
                 // Docker's `--volume`. A name has no colon.
-                Some(mount) if mount.contains(':') || is_directory(mount) => mounts.push(mount.to_owned()),
+                Some(("volume", mount)) if mount.contains(':') || is_directory(mount) => mounts.push(mount.to_owned()),
+                // Multipass's `--mount`.
+                Some(("mount", mount)) if is_directory(mount) => mounts.push(mount.to_owned()),
                 _ => attrs.push(word),
             }
         }
@@ -134,7 +159,7 @@ impl LaunchWords {
         }
         attrs.extend(self.flag_attributes()?);
         attrs.extend(argument_attributes(arguments)?);
-        let new = NewVm { image, name, attrs, directories };
+        let new = NewVm { image, name, has_default_name, attrs, directories };
         new.check_nothing_is_covered()?;
         Ok(new)
     }
@@ -192,6 +217,11 @@ fn env_attribute(variable: &str) -> Result<String, Failure> {
             Err(_) => Err(Failure::Vm(format!("invalid -e {}: it is not set here; give NAME=VALUE", shown(variable)))),
         },
     }
+}
+
+/// Such as `10G`, which is no valid name either.
+fn is_size(word: &str) -> bool {
+    size::parse(word).is_ok() && name::check(word).is_err()
 }
 
 /// As in Docker, anything else is the name of a volume.
@@ -252,8 +282,21 @@ mod tests {
         assert_eq!(outcome("--name c redis -- serve user=ann"), "redis c: argv=serve\nuser=ann");
         assert!(outcome("redis c serve").contains("put -- before"));
         assert!(outcome("redis c -- a\nb").contains("several lines"));
-        for line in ["redis", "redis cpus=2", "redis -- --port 7000"] {
-            assert!(outcome(line).contains("give an image and a name"), "{line}");
+    }
+
+    #[test]
+    fn the_name_defaults_to_the_image() {
+        assert_eq!(outcome("redis"), "redis redis: ");
+        assert_eq!(outcome("redis cpus=2 -- --port 7000"), "redis redis: cpus=2 argv=--port\n7000");
+        assert!(outcome("redis id=once").contains("id= needs a name"));
+        assert!(outcome("--name c").contains("give an image"));
+    }
+
+    #[test]
+    fn the_flags_of_multipass_work_or_are_explained() {
+        assert_eq!(outcome("debian -n dev --disk 10G --mount .:/src"), "debian dev: disk=10G");
+        for line in ["debian -d 10G", "debian dev -d 10G"] {
+            assert!(outcome(line).contains("write disk=10G"), "{line}");
         }
     }
 
