@@ -173,6 +173,8 @@ pub(super) enum ClientCommand {
     Shell(guest_access::Exec),
     /// Run ssh through the cluster, to a VM whose network you need not reach
     Ssh(guest_access::Ssh),
+    /// Print the entries of VMs for ~/.ssh/config, for editors and other programs that run ssh
+    SshConfig(guest_access::SshConfig),
     /// Forward local ports to ports of a guest, until SIGINT or SIGTERM
     Forward(guest_access::Forward),
     /// Connect standard input and output to a TCP port of a guest
@@ -239,12 +241,8 @@ pub(super) enum ClientCommand {
     },
     /// Print a VM's console log, or the output of the job with this number
     Logs(jobs::Logs),
-    /// Wait until jobs have ended, and print their states; exits with 1 unless all have succeeded
-    Wait {
-        /// The job numbers
-        #[arg(required = true, value_name = "JOB")]
-        jobs: Vec<u64>,
-    },
+    /// Wait until jobs have ended or VMs are ready, and print their states; exits with 1 unless all have succeeded
+    Wait(super::wait::Wait),
     /// Cancel jobs
     #[command(arg = crate::yes::flag())]
     Cancel {
@@ -285,7 +283,7 @@ pub(super) fn run_as_step(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
     let on_failure = match verb {
         ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
         ClientCommand::Diff(_) => ExitCode::from(specs::EXIT_TROUBLE),
-        ClientCommand::Exec(_) | ClientCommand::Shell(_) | ClientCommand::Wait { .. } => {
+        ClientCommand::Exec(_) | ClientCommand::Shell(_) | ClientCommand::Wait(_) => {
             ExitCode::from(jobs::EXIT_NEVER_RAN)
         }
         _ => ExitCode::FAILURE,
@@ -354,6 +352,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
         ClientCommand::Up(up) => return up.run(client).await,
         ClientCommand::Edit(edit) => edit.run(client).await,
         ClientCommand::Ssh(ssh) => ssh.run(client, &connection.as_arguments()?).await,
+        ClientCommand::SshConfig(config) => config.run(client, &connection.as_arguments()?).await,
         ClientCommand::Inventory(inventory) => inventory.run(client, &connection.as_arguments()?).await,
         ClientCommand::Forward(forward) => forward.run(client).await,
         ClientCommand::Dial(dial) => dial.run(client).await,
@@ -371,7 +370,7 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
             Err(_name) => vms::logs::run(client, logs).await,
         },
         ClientCommand::VmLogs(logs) => vms::logs::run(client, logs).await,
-        ClientCommand::Wait { jobs } => return jobs::wait(client, jobs).await,
+        ClientCommand::Wait(wait) => return wait.run(client).await,
         ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
         ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
         ClientCommand::Ls { long, json, path } => files::ls(client, path, *long, *json).await,

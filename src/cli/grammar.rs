@@ -13,10 +13,10 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 const GROUPS: [(&str, &str, Option<&str>); 10] = [
     (
         "VMs",
-        "list show launch start stop restart update rollback kill pause suspend resume set edit rename delete",
+        "list show launch start stop restart update rollback kill pause suspend resume set unset edit rename delete",
         Some("vm"),
     ),
-    ("Guests", "shell exec cpu share ssh cp console logs forward dial exportfs", Some("vm")),
+    ("Guests", "shell exec cpu share ssh ssh-config cp console logs forward dial exportfs", Some("vm")),
     ("Disks and moves", "snapshot clone fork migrate keep backup dump changes", Some("vm")),
     ("Spec files", "export diff apply up inventory", None),
     ("Jobs", "run jobs wait cancel", None),
@@ -79,6 +79,8 @@ fn shared_with(kind: &Kind) -> Vec<&'static str> {
     if names.contains(&"backup") {
         // Its older spelling is in no group.
         names.push("restore-vm");
+        // It takes VMs as well as jobs.
+        names.push("wait");
     }
     names
 }
@@ -96,6 +98,7 @@ pub(super) fn interpret(matches: &ArgMatches) -> Result<CommandLine, clap::Error
         (Some(kind), Some((second, _))) if shared_with(kind).contains(&second) => {
             match Parsed::from_arg_matches(below)? {
                 Parsed::Client(ClientCommand::Logs(logs)) => Parsed::Client(ClientCommand::VmLogs(logs)),
+                Parsed::Client(ClientCommand::Wait(wait)) => Parsed::Client(ClientCommand::Wait(wait.for_vms())),
                 command => command,
             }
         }

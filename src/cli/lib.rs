@@ -57,6 +57,7 @@ mod top;
 mod userdata;
 mod users;
 mod vms;
+mod wait;
 mod yes;
 
 pub use client::{ConnectArgs, block_on, write};

@@ -7,6 +7,8 @@ use std::ffi::OsString;
 
 /// The global flags that take a value.
 const FLAGS_WITH_VALUES: [&str; 2] = ["--at", "--identity"];
+/// Their value is free text, which must not be taken for `VM/SNAPSHOT`.
+const NOTE_FLAGS: [&str; 3] = ["--note", "--comment", "--description"];
 const BACKUP_VERBS: [&str; 8] = ["create", "list", "ls", "restore", "verify", "prune", "fetch", "help"];
 
 pub(super) fn normalize(words: Vec<OsString>) -> Vec<OsString> {
@@ -29,9 +31,12 @@ fn normalize_with(mut words: Vec<OsString>, has_vm: impl Fn(&[OsString], &str) -
                 words.insert(position(0) + 1, "create".into());
             }
         }
-        // `clone` and `fork` write a snapshot like this.
         ["snapshot", _, operand, ..] => {
-            if let Some((vm, name)) = operand.split_once('/') {
+            for word in words.iter_mut().filter(|word| word.as_encoded_bytes().starts_with(b"note=")) {
+                *word = OsString::from_iter(["--".as_ref(), word.as_os_str()]);
+            }
+            // `clone` and `fork` write a snapshot like this.
+            if let Some((vm, name)) = operand.split_once('/').filter(|_| !operand.starts_with("note=")) {
                 words.splice(position(2)..=position(2), [vm.into(), name.into()]);
             }
         }
@@ -45,7 +50,7 @@ fn operands(words: &[OsString]) -> Vec<(usize, String)> {
     let mut operands = Vec::new();
     let mut words = words.iter().map(|word| word.to_string_lossy()).enumerate().skip(1);
     while let Some((position, word)) = words.next() {
-        if FLAGS_WITH_VALUES.contains(&&*word) {
+        if FLAGS_WITH_VALUES.contains(&&*word) || NOTE_FLAGS.contains(&&*word) {
             words.next();
         } else if !word.starts_with('-') {
             operands.push((position, word.into_owned()));
@@ -89,6 +94,8 @@ mod tests {
             ("backup restore dir", "backup restore dir"),
             ("backup list", "backup list"),
             ("snapshot rm web/clean --no-wait", "snapshot rm web clean --no-wait"),
+            ("snapshot create web/clean note=a/b", "snapshot create web clean --note=a/b"),
+            ("snapshot create --note a/b web", "snapshot create --note a/b web"),
             ("exec backup web", "exec backup web"),
         ] {
             let words = format!("blixard {typed}").split(' ').map(OsString::from).collect();

@@ -43,12 +43,12 @@ fn pick_static(all: &[&'static str], random: &mut Random) -> &'static str {
     random.pick(all).copied().unwrap_or_default()
 }
 
-/// A `set` command for a VM.
+/// A `set` or `unset` command for a VM.
 pub fn set_for_vm(random: &mut Random) -> String {
     match random.below(8) {
         0 => "set labels=".to_owned(),
         1 => format!("set labels={}", pick(LABELS, random)),
-        2 => "set anti-affinity=".to_owned(),
+        2 => "unset anti-affinity".to_owned(),
         3 => format!("set anti-affinity={}", pick(GROUPS, random)),
         4 => format!("set affinity={}", pick(&["", "web", "db"], random)),
         5 => format!("set memory={}", memory(random)),

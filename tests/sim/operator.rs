@@ -54,7 +54,7 @@ fn troubles_heirs(world: &World) -> bool {
 
 fn has_staying_vm_with_snapshot(state: &State, node: NodeId) -> bool {
     let mut vms = state.vms.iter().filter(|vm| vm.power.is_on(node) && vm.power.is_active());
-    vms.any(|vm| vm.spec.ha == HaPolicy::Stay && !vm.volume.snapshots.is_empty())
+    vms.any(|vm| vm.spec.ha == HaPolicy::Stay && !vm.volume.snapshots().is_empty())
 }
 
 /// The heir is the last live node.
@@ -68,7 +68,7 @@ fn cordon_heir(state: &State) -> Option<Command> {
 fn remove_snapshots_on(simulation: &mut Simulation, dead: NodeId) {
     let state = simulation.world.reference().state.clone();
     for vm in state.vms.iter().filter(|vm| vm.power.is_on(dead)) {
-        let Some(snapshot) = vm.volume.snapshots.first() else { continue };
+        let Some(snapshot) = vm.volume.snapshots().first() else { continue };
         let verb = VmVerb::RemoveSnapshot { name: snapshot.name.to_string() };
         simulation.submit_detached(root(), vec![Command::Vm { vm: vm.id, verb, conditions: Conditions::default() }]);
     }

@@ -22,7 +22,9 @@ fn end_job(cluster: &mut Cluster, vm: u64, outcome: DiskJobOutcome) {
 }
 
 fn start_snapshot(cluster: &mut Cluster, vm: u64) {
-    cluster.verb(vm, VmVerb::Snapshot { name: Some("base".to_owned()), origin: SnapshotOrigin::User }).unwrap();
+    cluster
+        .verb(vm, VmVerb::Snapshot { name: Some("base".to_owned()), origin: SnapshotOrigin::User, note: None })
+        .unwrap();
 }
 
 /// A stopped VM on beta with the snapshot `base`.
@@ -134,7 +136,7 @@ fn a_clone_of_the_current_disk_leaves_no_snapshot_however_it_ends() {
                 end_job(&mut cluster, vm, outcome);
             }
         }
-        assert_eq!(cluster.expect_vm(source).volume.snapshots.len(), 1, "only base is left");
+        assert_eq!(cluster.expect_vm(source).volume.snapshots().len(), 1, "only base is left");
         assert_eq!(cluster.verb(clone, VmVerb::Start).is_ok(), copy == DONE);
     }
 }

@@ -122,7 +122,7 @@ proptest! {
             let mut needed = BTreeSet::from_iter(earlier.values().copied());
             for (vm, expected) in &model {
                 let vm = cluster.expect_vm(*vm);
-                let of_snapshots = vm.volume.snapshots.iter().map(|one| digit_of(&cluster, one.image().unwrap()));
+                let of_snapshots = vm.volume.snapshots().iter().map(|one| digit_of(&cluster, one.image().unwrap()));
                 let actual = Versions {
                     first: digit_of(&cluster, vm.first_image()),
                     running: digit_of(&cluster, &vm.effective_spec().image),

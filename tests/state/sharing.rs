@@ -34,7 +34,7 @@ fn change_bob(within: Option<Vec<VmId>>, quota: QuotaChanges) -> Command {
 #[test]
 fn the_users_of_a_vm_run_it_but_cannot_change_it() {
     let name = || "web".to_owned();
-    let snapshot = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User };
+    let snapshot = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User, note: None };
     let (awaits, forgets) = (VmVerb::AwaitShare { path: "/a".into() }, VmVerb::ForgetShare { path: "/a".into() });
     let shared =
         [VmVerb::Start, VmVerb::Stop { grace_ms: None }, VmVerb::Kill, VmVerb::Pause, snapshot, awaits, forgets];

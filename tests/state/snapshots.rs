@@ -20,7 +20,11 @@ fn with_disk() -> VmSpec {
 }
 
 fn take(name: &str) -> VmVerb {
-    VmVerb::Snapshot { name: Some(name.to_owned()).filter(|name| !name.is_empty()), origin: SnapshotOrigin::User }
+    VmVerb::Snapshot {
+        name: Some(name.to_owned()).filter(|name| !name.is_empty()),
+        origin: SnapshotOrigin::User,
+        note: None,
+    }
 }
 
 fn revert(name: &str) -> VmVerb {
@@ -65,7 +69,7 @@ fn with_snapshots(names: &[&str]) -> Cluster {
 
 /// The snapshots as `NAME:PHASE`.
 fn chain(cluster: &Cluster, vm: u64) -> String {
-    let snapshots = cluster.expect_vm(vm).volume.snapshots.iter();
+    let snapshots = cluster.expect_vm(vm).volume.snapshots().iter();
     snapshots.map(|snapshot| format!("{}:{}", snapshot.name, snapshot.phase)).collect::<Vec<_>>().join(" ")
 }
 
@@ -226,7 +230,7 @@ fn snapshots_survive_a_lost_node_and_a_restore_until_the_disk_is_given_up() {
 
     let restored = cluster.state.restored(&FirstNode { name: "omega", address: "", release: "1", now_ms: 0 }).unwrap();
     let detached = restored.vms.get(VmId(vm)).unwrap();
-    assert_eq!((restored.check(), detached.volume.snapshots.len(), detached.is_settled()), (Ok(()), 1, true));
+    assert_eq!((restored.check(), detached.volume.snapshots().len(), detached.is_settled()), (Ok(()), 1, true));
 
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!(chain(&cluster, vm), "a:ready");
@@ -268,7 +272,7 @@ fn a_schedule_rotates_only_its_own_snapshots_and_does_not_catch_up() {
     let vm = cluster.expect_vm(1);
     assert!(vm.operations.last_outcomes().disk_job_error.as_ref().unwrap().contains("skipped: over quota"), "{vm:?}");
     assert_eq!(
-        (vm.volume.snapshots.len(), vm.next_snapshot_ms(Default::default())),
+        (vm.volume.snapshots().len(), vm.next_snapshot_ms(Default::default())),
         (3, Some(cluster.now_ms + HOUR_MS))
     );
     cluster.verb(1, set(SpecChanges { snapshot_every_ms: Some(0), ..SpecChanges::default() })).unwrap();

@@ -7,6 +7,8 @@ blixard: warning: ssh-key= of web drops from="10.0.0.0/8",no-pty ssh-ed25519 ...
 $ blixard ssh web -F config 'id -un; wc -l < .ssh/authorized_keys'
 debian
 1
+$ { cat config; blixard ssh-config web; } > editor-config; env -u BLIXARD ssh -F editor-config web.blixard id -un
+debian
 $ printf '#!/bin/sh\nexec blixard inventory "$@"\n' > inventory; chmod +x inventory
 $ export LC_ALL=C.UTF-8 ANSIBLE_HOME=$PWD/ansible ANSIBLE_SSH_ARGS='-F config' ANSIBLE_PIPELINING=1
 $ ansible -i inventory shop_eu -u debian -T 300 -e ansible_python_interpreter=/usr/bin/python3 -a hostname

@@ -20,6 +20,9 @@ pub struct Snapshot {
     /// The size of the saved memory, if it has any.
     pub memory: Option<u64>,
     pub name: String,
+    /// The user's description.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
     pub origin: SnapshotOrigin,
     pub state: SnapshotState,
     /// The space that it takes.

@@ -26,7 +26,7 @@ pub(super) use dial::{DialArgs, Forward};
 pub(super) use exec::{Exec, exec};
 pub(super) use exportfs::Exportfs;
 pub(super) use inventory::Inventory;
-pub(super) use ssh::Ssh;
+pub(super) use ssh::{Ssh, SshConfig};
 #[cfg(target_os = "linux")]
 pub(super) use {cpu::Cpu, exportfs::is_export, share::Share, share::holder};
 

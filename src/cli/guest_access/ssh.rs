@@ -1,10 +1,11 @@
-//! `blixard ssh`: OpenSSH, with `blixard dial` as its ProxyCommand.
+//! `blixard ssh` and `ssh-config`: OpenSSH, with `blixard dial` as its ProxyCommand.
 
 use super::ssh_line::{Settings, SshLine, cannot_run};
 use super::{DOMAIN, find_host};
 use blixard_client::internal::Session;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
+use blixard_command::output::print;
 use blixard_guest::ssh_keys::DEFAULT_USER_SCRIPT;
 use clap::Args;
 use sha2::{Digest, Sha256};
@@ -49,18 +50,50 @@ impl Ssh {
     }
 }
 
+#[derive(Debug, Clone, Args)]
+pub struct SshConfig {
+    /// Names or numbers. The entry's host is NAME.blixard, and never leads to a later VM of that name
+    #[arg(required = true, value_name = "VM")]
+    vms: Vec<String>,
+}
+
+impl SshConfig {
+    /// `program` is the command line of this program for the same cluster.
+    pub(crate) async fn run(&self, client: &Cluster, program: &[String]) -> Result<(), Failure> {
+        // Nothing is printed unless all entries are complete, because the output is appended to a file.
+        let mut text = String::new();
+        for name in &self.vms {
+            let vm = find_host(client, name).await?;
+            text += &format!("\nHost {}{DOMAIN}\n", vm.label());
+            if let Some(user) = default_user(client, &vm.id.to_string()).await? {
+                text += &format!("    User {user}\n");
+            }
+            for (keyword, value) in settings(program, &vm) {
+                text += &format!("    {keyword} {value}\n");
+            }
+            text += "    StrictHostKeyChecking accept-new\n";
+        }
+        print(text.as_bytes())
+    }
+}
+
 async fn default_user(client: &Cluster, vm: &str) -> Result<Option<String>, Failure> {
     let name = Session::start_script(client, vm, DEFAULT_USER_SCRIPT, &[]).await?.out.read_message().await?;
     let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     Ok(is_name.then_some(name))
 }
 
-/// A host key is remembered under a name that no later VM has.
+/// The settings that lead ssh to the VM, as options of its command line.
 pub(super) fn options(program: &[String], vm: &view::Vm) -> [String; 2] {
+    settings(program, vm).map(|(keyword, value)| format!("-o{keyword}={value}"))
+}
+
+/// A host key is remembered under a name that no later VM has.
+fn settings(program: &[String], vm: &view::Vm) -> [(&'static str, String); 2] {
     let created = vm.created.replace([':', '.'], "-").to_lowercase();
     [
-        format!("-oProxyCommand={} dial {} %p", shell_line(program).replace('%', "%%"), vm.id),
-        format!("-oHostKeyAlias=blixard-{}-{created}", vm.id),
+        ("ProxyCommand", format!("{} dial {} %p", shell_line(program).replace('%', "%%"), vm.id)),
+        ("HostKeyAlias", format!("blixard-{}-{created}", vm.id)),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! `blixard wait`: waits for the end of jobs.
+//! `blixard wait` for jobs.
 
 use super::read_state;
 use crate::job_link::{Link, await_end};

@@ -1,4 +1,4 @@
-//! `blixard set` and `delete`, which do more for VMs than for other kinds.
+//! `blixard set`, `unset` and `delete`, which do more for VMs than for other kinds.
 
 use super::batch::Batch;
 use super::children::Children;
@@ -21,6 +21,7 @@ use blixard_command::kind;
 use blixard_command::older_nodes;
 use blixard_command::output::{is_interactive, print_error, warn};
 use blixard_command::progress::with_spinner;
+use blixard_command::text::parse_vm;
 use blixard_command::warnings;
 use blixard_command::write::{self, Write};
 use clap::Args;
@@ -52,6 +53,16 @@ pub struct Set {
     yes: bool,
     #[command(flatten)]
     group: Group,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Unset {
+    /// A name or a number
+    #[arg(value_parser = parse_vm)]
+    vm: String,
+    /// Such as memory or publish; 'blixard set --help' lists them with their defaults
+    #[arg(required = true, value_name = "ATTR")]
+    attributes: Vec<String>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -100,6 +111,14 @@ impl Set {
             }
         }
         Ok(exit_code)
+    }
+}
+
+impl Unset {
+    pub(super) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
+        let vm = client.vm(&self.vm);
+        let mut call = write::call_vm(client, &vm, &verb_line("unset", &self.attributes)).await?;
+        wait::outcome(&vm, &mut call, Deadline::after(Some(GUEST_TIMEOUT))).await
     }
 }
 

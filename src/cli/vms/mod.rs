@@ -48,11 +48,14 @@ pub enum VmCommand {
     Show(Show),
     /// Change attributes of VMs, such as memory=2G, disk=+5G, tags=prod or users=ann
     Set(manage::Set),
+    /// Give attributes of a VM their defaults again
+    #[command(arg = crate::yes::flag())]
+    Unset(manage::Unset),
     /// Delete stopped VMs with their disks and snapshots; asks first on a terminal
     #[command(alias = "remove")]
     Delete(manage::Delete),
     /// Create a VM, start it, print its number and wait until its guest is ready
-    #[command(override_usage = "blixard launch [OPTIONS] IMAGE NAME [ATTR=VALUE]... [-- ARGUMENT...]")]
+    #[command(override_usage = "blixard launch [OPTIONS] IMAGE [NAME] [ATTR=VALUE]... [-- ARGUMENT...]")]
     #[command(arg = crate::yes::flag())]
     Launch(Box<launch::Launch>),
     /// Start VMs and wait until they run
@@ -121,6 +124,7 @@ pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, 
         VmCommand::List(list) => list::run(client, list).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Show(show) => show.run(client, blixard_command::kind::vms()?).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Set(set) => set.run(client).await,
+        VmCommand::Unset(unset) => unset.run(client).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Delete(delete) => delete.run(client).await,
         VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
         VmCommand::Clone(arguments) => clone::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
@@ -148,7 +152,7 @@ pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, 
     }
 }
 
-fn parse_duration(text: &str) -> Result<Duration, Refusal> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, Refusal> {
     duration::parse(text).map(Duration::from_millis)
 }
 

@@ -4,6 +4,7 @@ use super::parse_duration;
 use super::wait::{self, Deadline};
 use crate::objects::layout::Layout;
 use crate::readable::print_file;
+use blixard_client::internal::line;
 use blixard_client::view::{SnapshotState, VmState};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
@@ -28,6 +29,9 @@ pub enum SnapshotCommand {
         /// Also save the memory of the running VM, for reverts and forks
         #[arg(long)]
         memory: bool,
+        /// A description of up to 200 characters, which every user can read; also note=TEXT
+        #[arg(long, value_name = "TEXT", alias = "comment", alias = "description")]
+        note: Option<String>,
         /// Print the snapshot as a JSON object
         #[arg(long)]
         json: bool,
@@ -97,8 +101,8 @@ pub struct Target {
 
 pub(super) async fn run(client: &Cluster, command: &SnapshotCommand) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Create { target, name, memory, json } => {
-            let name = create(client, target, name.as_deref(), *memory).await?;
+        SnapshotCommand::Create { target, name, memory, note, json } => {
+            let name = create(client, target, &snapshot_line(name.as_deref(), *memory, note.as_deref())).await?;
             if *json { print_json(client, &target.vm, &name).await } else { print(format!("{name}\n").as_bytes()) }
         }
         SnapshotCommand::List { vm, json: false, layout } => {
@@ -122,12 +126,20 @@ async fn print_json(client: &Cluster, vm: &str, name: &str) -> Result<(), Failur
     print(format!("{}\n", found.ok_or_else(missing)?).as_bytes())
 }
 
-/// Returns its name.
-async fn create(client: &Cluster, target: &Target, name: Option<&str>, memory: bool) -> Result<String, Failure> {
-    let verb = if memory { "snapshot memory=yes" } else { "snapshot" };
-    let name = name.map(|name| format!(" name={name}")).unwrap_or_default();
+fn snapshot_line(name: Option<&str>, memory: bool, note: Option<&str>) -> String {
+    let mut attrs = Vec::new();
+    if memory {
+        attrs.push("memory=yes".to_owned());
+    }
+    attrs.extend(name.map(|name| format!("name={name}")));
+    attrs.extend(note.map(|note| format!("note={note}")));
+    line("snapshot", &attrs)
+}
+
+/// Returns the snapshot's name.
+async fn create(client: &Cluster, target: &Target, line: &str) -> Result<String, Failure> {
     let vm = client.vm(&target.vm);
-    let mut call = write::call_vm(client, &vm, &format!("{verb}{name}")).await?;
+    let mut call = write::call_vm(client, &vm, line).await?;
     if !target.no_wait {
         wait::outcome(&vm, &mut call, Deadline::after(target.timeout)).await?;
     }

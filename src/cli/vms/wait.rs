@@ -71,7 +71,7 @@ pub(super) fn warn_of_cloud_init(status: &view::Vm) {
     }
 }
 
-pub(super) fn warn_of_pending_check(status: &view::Vm) {
+pub(crate) fn warn_of_pending_check(status: &view::Vm) {
     if status.health.as_ref().is_some_and(|health| *health != Health::Healthy) {
         warn(format!("the check of VM {} has not passed yet; --healthy waits for that", status.label()));
     }

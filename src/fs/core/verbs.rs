@@ -26,6 +26,8 @@ pub(crate) enum VerbAction {
     /// Like `Command`, for a verb that also takes `ATTR+=` and `ATTR-=`. The function must refuse them where
     /// `ATTR` is not a list.
     WithLists(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
+    /// Like `Command`, for a verb that also takes words without values. The function must check those words.
+    WithNames(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
     /// Like `Command`, for a command that takes asynchronous work to build. The work starts after the whole write has
     /// been validated.
     Deferred(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<DeferredCommand, Refusal>),
@@ -71,6 +73,20 @@ impl<'l> Attributes<'l> {
         for attr in attrs {
             let plain = Attr { key: without_list_operator(&attr.key).to_owned(), ..attr.clone() };
             Attributes::new(&[plain], verb.attributes, verb.name)?;
+        }
+        Ok(Attributes(attrs))
+    }
+
+    fn with_names(attrs: &'l [Attr], verb: &Verb) -> Result<Attributes<'l>, Refusal> {
+        for attr in attrs.iter().filter(|attr| attr.value.is_some()) {
+            if !verb.attributes.contains(&attr.key.as_str()) {
+                return Err(Refusal::invalid(format!(
+                    "invalid {}=: {} takes names without values; 'set ATTR-=ITEM' removes one item of a list",
+                    shown(&attr.key),
+                    verb.name
+                )));
+            }
+            Attributes::new(std::slice::from_ref(attr), verb.attributes, verb.name)?;
         }
         Ok(Attributes(attrs))
     }
@@ -128,7 +144,9 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     let Some((word, attrs)) = line.split_first() else { return Ok(ParsedLine::Empty) };
     let verb = find_verb(verbs, word)?;
     let is_verb = |attr: &&Attr| attr.value.is_none() && verbs.iter().any(|verb| verb.name == attr.key);
-    if let Some(second) = attrs.iter().find(is_verb) {
+    // An attribute may have the name of a verb, as in `unset restart`.
+    let takes_names = matches!(verb.action, VerbAction::WithNames(_));
+    if !takes_names && let Some(second) = attrs.iter().find(is_verb) {
         return Err(Refusal::invalid(format!("invalid line: a second verb '{}': write one verb per line", second.key)));
     }
     // A blocking write would hold up the file's other writers, because the kernel allows one at a time.
@@ -139,10 +157,11 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     }
     let attributes = match verb.action {
         VerbAction::WithLists(_) => Attributes::with_lists(attrs, verb)?,
+        VerbAction::WithNames(_) => Attributes::with_names(attrs, verb)?,
         _ => Attributes::new(attrs, verb.attributes, verb.name)?,
     };
     match verb.action {
-        VerbAction::Command(build) | VerbAction::WithLists(build) => {
+        VerbAction::Command(build) | VerbAction::WithLists(build) | VerbAction::WithNames(build) => {
             build(request, &attributes).map(ParsedLine::Command)
         }
         VerbAction::Deferred(build) => build(request, &attributes).map(ParsedLine::Deferred),
@@ -214,6 +233,9 @@ fn vm_attribute_advice(key: &str, context: &str) -> Option<&'static str> {
         }
         "autostart" | "onboot" | "boot.autostart" => {
             Some("leave it out: a VM that runs starts again with its host, and after= orders such starts")
+        }
+        "disk-limit" | "disk-speed" | "io-limit" | "limits.max" => {
+            Some("bandwidth= limits the disk's bytes per second, and iops= its operations; disk= is its size")
         }
         _ if context == "set" && key.trim_end_matches(['+', '-']) == "volume" => {
             Some("the verbs 'attach' and 'detach' change its volumes, as in 'blixard vm attach VM VOLUME'")

@@ -4,7 +4,7 @@ use super::own_files::RequestFile;
 use crate::core::handles::OpenContext;
 use blixard_api::dump::{Backup, LATEST, Listed, VOLUME_PREFIX, Version};
 use blixard_engine_state::backup::record_of;
-use blixard_engine_state::{Plan, State, Vm};
+use blixard_engine_state::{AccessTarget, Permission, Plan, State, Vm};
 use blixard_text::{Refusal, backup_order, message};
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -64,7 +64,16 @@ pub(super) async fn choose(open: &OpenContext, name: &str, plan: Option<&str>) -
 }
 
 fn not_found(open: &OpenContext, name: &str) -> Refusal {
-    let has_plans = open.server.state().plans.iter().next().is_some();
+    let state = open.server.state();
+    // ZFS writes a snapshot with '@'.
+    if let Some((vm, snapshot)) = name.split_once('@')
+        && let Some(found) = state.vms.named(vm)
+        && state.may(&open.caller.user, AccessTarget::Vm(found.id), Permission::Control)
+        && found.snapshot_named(snapshot).is_ok()
+    {
+        return Refusal::not_found(format!("the backup '{name}' was not found; write the snapshot as {vm}/{snapshot}"));
+    }
+    let has_plans = state.plans.iter().next().is_some();
     Refusal::not_found(format!(
         "the backup '{name}' was not found in {}; 'blixard backup list' lists them, and --from names a directory of \
          backups",

@@ -161,7 +161,7 @@ pub(super) fn snapshots(open: &OpenContext, subject: &str) -> Result<Vec<Version
     }
     let vm = readable_vm(&state, &open.caller.user, subject)?;
     let mut versions = Vec::new();
-    for snapshot in &vm.volume.snapshots {
+    for snapshot in vm.volume.snapshots() {
         if snapshot.phase == SnapshotPhase::Ready && !snapshot.is_temporary {
             let version = format!("{}/{}/{}", vm.id, snapshot.name, snapshot.id);
             versions.push(Version {

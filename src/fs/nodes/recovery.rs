@@ -172,7 +172,7 @@ impl Survey<'_> {
             self.add_needs(&mut record, vm);
         }
         if self.state.lost_disks(vm, self.node).contains(&DiskKey::Root(vm.id)) {
-            record.lost_snapshots = vm.volume.snapshots.iter().filter(|one| !one.is_temporary).count() as u64;
+            record.lost_snapshots = vm.volume.snapshots().iter().filter(|one| !one.is_temporary).count() as u64;
         }
         if record.from_backup && record.backup.is_none() {
             self.add_newest_backup(&mut record, vm);

@@ -75,6 +75,7 @@ const VMS: &[Field] = &[
     field("address add-nic", "ip").form("ADDRESS").help("an address in that pool; by default, the lowest free one"),
     field("snapshot", "name").help("the snapshot's name; by default, the cluster chooses one"),
     field("snapshot", "memory").form("yes|no").help("whether to save the running guest's memory too, as a fork needs"),
+    field("snapshot", "note").form("TEXT").help("a description of up to 200 characters, which every user can read"),
     field("revert", "name").one_of("own-snapshots").help("the snapshot to go back to").required(),
     field("revert", "with-image").form("yes|no").help("whether a container also goes back to the snapshot's image"),
     field("clone", "with-image").form("yes|no").help("whether a container's clone takes the snapshot's image"),

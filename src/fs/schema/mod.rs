@@ -5,6 +5,7 @@ mod offers;
 mod subjects;
 
 use super::core::table::{KindTable, RequestContext};
+use super::core::verbs::VerbAction;
 use super::{images, ipam, jobs, nodes, users, vms, volumes};
 use blixard_engine_state::attr_table::AttributeDoc;
 use blixard_engine_state::{SpecChanges, VmSpec};
@@ -74,7 +75,8 @@ fn fields_of_new(kind: &KindTable) -> Value {
 fn verbs_of(kind: &KindTable) -> Value {
     let docs = kind.attributes();
     let mut verbs = Vec::new();
-    for verb in kind.verbs() {
+    // A form has fields with values, so it cannot write `unset`. It resets an attribute with `set`.
+    for verb in kind.verbs().filter(|verb| !matches!(verb.action, VerbAction::WithNames(_))) {
         let mut fields = Vec::new();
         for name in verb.attributes {
             // Only `set` and `fork` share attributes with `new`: `snapshot memory=` is not the VM's memory.

@@ -1,20 +1,24 @@
-//! Turns the lines of `vms/new` and of the verbs `set` and `address` into commands. The attributes themselves are
-//! defined by [`VmSpec::ATTRIBUTES`].
+//! Turns the lines of `vms/new` and of the verbs `set`, `unset` and `address` into commands. The attributes themselves
+//! are defined by [`VmSpec::ATTRIBUTES`].
 
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
 use blixard_engine_state::Guest;
 use blixard_engine_state::attr_table::syntax::parse_address;
-use blixard_engine_state::vm::spec::{DISK_IMAGE_MEMORY_BYTES, WINDOWS_GRACE_MS};
+use blixard_engine_state::vm::spec::{DISK_IMAGE_MEMORY_BYTES, NEVER_UNSET, WINDOWS_GRACE_MS};
 use blixard_engine_state::{Command, SpecChanges, State, Vm, VmId, VmSpec, VmVerb};
-use blixard_fs_tree::OpenMode;
-use blixard_text::{Attr, Message, Refusal, attrs::shown, message, name, yes_no};
+use blixard_fs_tree::{OpenMode, gone};
+use blixard_text::attrs::{parse_words, shown};
+use blixard_text::{Attr, Message, Refusal, message, name, yes_no};
 
 /// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = VmSpec::ATTRIBUTES.names().as_slice();
 /// The attributes accepted by `set`, with the conditions that every verb takes.
 pub(crate) const SETTABLE: &[&str] =
     VmSpec::ATTRIBUTES.settable_names().with("owner").with("force").with("version").with("id").as_slice();
+
+/// The attributes that `unset` can name.
+const UNSETTABLE: &[&str] = VmSpec::ATTRIBUTES.settable_names().as_slice();
 
 /// The attributes of a line of `new` that creates a fork.
 const FORKING: &[&str] = VmSpec::ATTRIBUTES.settable_names().with("fork").with("id").as_slice();
@@ -41,10 +45,7 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     let image = attributes.text("image").ok_or_else(|| {
         Refusal::invalid(message!("invalid VM: image= is missing; see ", Message::read("images/list")))
     })?;
-    let mut spec = VmSpec::default();
-    if request.state.images.named(image).is_some_and(|image| image.disk.is_some() || image.is_absent()) {
-        spec.memory_bytes = DISK_IMAGE_MEMORY_BYTES;
-    }
+    let mut spec = defaults_for(request.state, image);
     if let Some(parent) = Guest::named(&request.caller.user) {
         parent.shrink_vm_defaults(request.state, &mut spec)?;
     }
@@ -58,6 +59,14 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     }
     spec.check()?;
     Ok(Command::VmNew { name, spec, key: attributes.text("id").map(str::to_owned) })
+}
+
+fn defaults_for(state: &State, image: &str) -> VmSpec {
+    let mut spec = VmSpec::default();
+    if state.images.named(image).is_some_and(|image| image.disk.is_some() || image.is_absent()) {
+        spec.memory_bytes = DISK_IMAGE_MEMORY_BYTES;
+    }
+    spec
 }
 
 /// Parses a line of `new` with `fork=`.
@@ -78,6 +87,15 @@ fn fork_command(source: VmId, snapshot: &str, attributes: &Attributes<'_>) -> Re
     changes.parse(attributes.all())?;
     let verb = VmVerb::Fork { snapshot: parse_name(snapshot)?, name: attributes.parsed("name", parse_name)?, changes };
     Ok(Command::Vm { vm: source, verb, conditions: attributes.conditions()? })
+}
+
+/// The command for a verb of the request's VM, with the line's conditions.
+pub(super) fn verb(
+    request: &RequestContext<'_>,
+    attributes: &Attributes<'_>,
+    verb: VmVerb,
+) -> Result<Command, Refusal> {
+    Ok(Command::Vm { vm: VmId(request.object), verb, conditions: attributes.conditions()? })
 }
 
 /// Parses the verb `set`.
@@ -101,6 +119,35 @@ pub(crate) fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> 
     }
     changes.force = attributes.parsed("force", yes_no::parse)?.unwrap_or_default();
     Ok(VmVerb::Set { name, changes })
+}
+
+/// Parses the verb `unset` into the `set` that has the same effect.
+pub(super) fn unset(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
+    let names = Vec::from_iter(attributes.all().iter().filter(|attr| attr.value.is_none()));
+    if names.is_empty() {
+        return Err(Refusal::invalid("invalid unset: name the attributes, as in 'unset memory check'"));
+    }
+    let spec = &request.state.vms.get(VmId(request.object)).ok_or_else(gone)?.spec;
+    let mut defaults = defaults_for(request.state, &spec.image);
+    if spec.is_windows() && names.iter().all(|name| name.key != "os") {
+        defaults.grace_ms = WINDOWS_GRACE_MS;
+    }
+    let default_words = parse_words(&defaults.to_string())?;
+    let mut words = Vec::new();
+    for name in names {
+        let key = name.key.as_str();
+        if key == "image" || NEVER_UNSET.contains(&key) {
+            return Err(Refusal::invalid(format!("invalid unset {key}: a VM cannot be without it; 'set' changes it")));
+        }
+        let value = match default_words.iter().find(|word| word.key == key) {
+            Some(default) => default.value.clone(),
+            // An empty key is refused, because it usually comes from a missing file.
+            None if key == "ssh-key" => Some("none".to_owned()),
+            None => Some(String::new()),
+        };
+        words.push(Attr { value, ..name.clone() });
+    }
+    set(request, &Attributes::new(&words, UNSETTABLE, "unset")?)
 }
 
 /// Parses the verb `address`.

@@ -21,7 +21,7 @@ pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal>
 /// The VM and the snapshot that a request for a file in `snapshots/NAME` refers to.
 pub(super) fn snapshot<'a>(request: &'a RequestContext<'_>) -> Result<(&'a Vm, &'a Snapshot), Refusal> {
     let vm = vm(request)?;
-    Ok((vm, numbered_snapshot(&vm.volume.snapshots, request.member).ok_or_else(gone)?))
+    Ok((vm, numbered_snapshot(vm.volume.snapshots(), request.member).ok_or_else(gone)?))
 }
 
 pub(super) fn numbered_snapshot(snapshots: &[Snapshot], number: u64) -> Option<&Snapshot> {
@@ -147,7 +147,7 @@ fn add_attribute_lines(text: KeyValues, view: &view::Vm, state: &State, vm: &Vm)
         .optional_line("recovery-point", view.recovery_point.as_ref())
         .optional_line("would-lose", view.would_lose.as_ref())
         .optional_line("unsaved-disks", word_list(&view.unsaved_disks))
-        .optional_line("snapshots", Some(vm.volume.snapshots.len()).filter(|count| *count > 0))
+        .optional_line("snapshots", Some(vm.volume.snapshots().len()).filter(|count| *count > 0))
         .optional_line("next-snapshot", view.next_snapshot.as_ref())
         .line("pool", vm.spec.pool())
         .optional_line("publish", word_list(&vm.spec.publish))

@@ -1,6 +1,7 @@
 //! `vms/ID/snapshots`: one directory per snapshot, and the verbs that take, revert to and remove them.
 
-use super::{chunks, disk, render, verb, views};
+use super::attrs::verb;
+use super::{chunks, disk, render, views};
 use crate::access::privacy::{Guests, Reader, Readers};
 use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
 use crate::core::verbs::Attributes;
@@ -61,7 +62,7 @@ static SNAPSHOT_FILES: &[FileDef] = &[
 fn visible<'a>(scope: &MemberScope<'a>) -> &'a [Snapshot] {
     let state: &'a State = scope.state;
     match state.vms.get(VmId(scope.object)) {
-        Some(vm) if !Reader::of(state, scope.caller).is_anonymous() => &vm.volume.snapshots,
+        Some(vm) if !Reader::of(state, scope.caller).is_anonymous() => vm.volume.snapshots(),
         _ => &[],
     }
 }
@@ -86,9 +87,10 @@ fn removal(object: u64, name: String) -> Command {
 }
 
 /// The columns of `list`, which are also the keys of `status`.
-const FIELDS: [&str; 10] = ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory", "image"];
+const FIELDS: [&str; 11] =
+    ["name", "state", "created", "origin", "frozen", "disk", "stored", "id", "memory", "image", "note"];
 
-fn fields(snapshot: &Snapshot) -> [String; 10] {
+fn fields(snapshot: &Snapshot) -> [String; 11] {
     let view = views::snapshot(snapshot);
     [
         view.name,
@@ -101,12 +103,13 @@ fn fields(snapshot: &Snapshot) -> [String; 10] {
         view.id.to_string(),
         view.memory.map_or("no".to_owned(), size::print),
         view.image.unwrap_or_else(|| "-".to_owned()),
+        view.note.unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&FIELDS);
-    for snapshot in &render::vm(request)?.volume.snapshots {
+    for snapshot in render::vm(request)?.volume.snapshots() {
         table.row(fields(snapshot));
     }
     Ok(table.print())
@@ -128,10 +131,11 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 pub(super) fn take(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let origin = attributes.parsed("origin", str::parse::<SnapshotOrigin>)?.unwrap_or(SnapshotOrigin::User);
     let name = given_name(attributes)?;
+    let note = attributes.text("note").filter(|note| !note.is_empty()).map(str::to_owned);
     match (attributes.parsed("memory", yes_no::parse)?, origin) {
-        (Some(true), SnapshotOrigin::User) => verb(request, attributes, VmVerb::SnapshotMemory { name }),
+        (Some(true), SnapshotOrigin::User) => verb(request, attributes, VmVerb::SnapshotMemory { name, note }),
         (Some(true), _) => Err(Refusal::invalid("invalid origin=: a snapshot with memory has the origin 'user'")),
-        _ => verb(request, attributes, VmVerb::Snapshot { name, origin }),
+        _ => verb(request, attributes, VmVerb::Snapshot { name, origin, note }),
     }
 }
 

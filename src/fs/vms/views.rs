@@ -25,7 +25,7 @@ pub(super) fn whole(state: &State, vm: &Vm, sees_commands: bool) -> view::Vm {
         view.uuid = Some(vm.uuid(state));
     }
     view.next_image_sha256 = owned(system_sha256(state, vm, &vm.spec));
-    view.snapshots = vm.volume.snapshots.iter().map(snapshot).collect();
+    view.snapshots = vm.volume.snapshots().iter().map(snapshot).collect();
     view
 }
 
@@ -193,6 +193,7 @@ pub(super) fn row(state: &State, vm: &Vm) -> view::VmRow {
 pub(super) fn snapshot(snapshot: &Snapshot) -> view::Snapshot {
     build!(view::Snapshot {
         name: snapshot.name.to_string(),
+        note: snapshot.note.as_deref().map(str::to_owned),
         state: keyword(snapshot.phase),
         created: rfc3339(snapshot.created.millis()),
         origin: keyword(snapshot.origin),

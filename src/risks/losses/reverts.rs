@@ -64,7 +64,7 @@ pub(super) fn replaced_safety_snapshots(write: &Write<'_>) -> Vec<Warning> {
         return Vec::new();
     }
     let mut names = Vec::new();
-    for earlier in vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Revert) {
+    for earlier in vm.volume.snapshots().iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Revert) {
         // The data of the target lives on in the disks.
         if earlier.id != target.id && earlier.phase == SnapshotPhase::Ready {
             names.push(earlier.name.to_string());
@@ -147,7 +147,7 @@ fn safety<'a>(write: &Write<'a>, old: &Vm, target: &Snapshot) -> Safety<'a> {
     }
     let Some((new, _)) = write.applied_vm_verb() else { return Safety::Deferred };
     // The revert itself may be over by now, so this looks for the snapshot and not for the operation.
-    let mut added = new.volume.snapshots.iter().filter(|snapshot| old.volume.snapshot(snapshot.id).is_none());
+    let mut added = new.volume.snapshots().iter().filter(|snapshot| old.volume.snapshot(snapshot.id).is_none());
     match added.find(|snapshot| snapshot.origin == SnapshotOrigin::Revert) {
         Some(snapshot) => Safety::Taken(snapshot),
         None => Safety::Impossible,

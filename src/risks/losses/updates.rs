@@ -122,7 +122,7 @@ pub(super) fn repeated_rollback(write: &Write<'_>) -> Vec<Warning> {
     let Some(way_back) = version::way_back(vm).filter(|way_back| way_back.is_taken) else { return Vec::new() };
     let (name, current) = (vm.label(), way_back.snapshot);
     let cause = format!("{name} has returned to snapshot {} already, so nothing changes", current.name);
-    let earlier = vm.volume.snapshots.iter().take_while(|snapshot| snapshot.id != current.id);
+    let earlier = vm.volume.snapshots().iter().take_while(|snapshot| snapshot.id != current.id);
     match earlier.filter(|snapshot| snapshot.has_good_version).last() {
         Some(earlier) => {
             let remedy = format!("'blixard snapshot revert {name} {} --with-image' goes further back", earlier.name);
@@ -138,7 +138,8 @@ pub(super) fn undone_rollback(write: &Write<'_>) -> Vec<Warning> {
         return Vec::new();
     };
     let is_of_update = |one: &&Snapshot| matches!(one.origin, SnapshotOrigin::Update | SnapshotOrigin::Rollback);
-    let (Some(update), Some(last)) = (new.operations.update(), old.volume.snapshots.iter().rfind(is_of_update)) else {
+    let (Some(update), Some(last)) = (new.operations.update(), old.volume.snapshots().iter().rfind(is_of_update))
+    else {
         return Vec::new();
     };
     let is_left_version = last.origin == SnapshotOrigin::Rollback && last.image() == Some(&update.image);

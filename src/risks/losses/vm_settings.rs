@@ -55,7 +55,7 @@ pub(super) fn rotated_snapshots(write: &Write<'_>) -> Vec<Warning> {
     if keep >= old_keep || new.spec.snapshot_interval_ms().is_none() {
         return Vec::new();
     }
-    let scheduled = old.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
+    let scheduled = old.volume.snapshots().iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
     let count = scheduled.filter(|snapshot| snapshot.phase == SnapshotPhase::Ready).count();
     if count <= usize::from(keep) {
         return Vec::new();

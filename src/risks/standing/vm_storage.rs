@@ -128,8 +128,8 @@ pub(super) fn failed_write(_state: &State, vm: &Vm) -> Option<Warning> {
 pub(super) fn skipped_snapshot(_state: &State, vm: &Vm) -> Option<Warning> {
     vm.spec.snapshot_interval_ms()?;
     vm.operations.last_outcomes().disk_job_error.as_ref()?;
-    let attempt_ms = vm.volume.last_scheduled_ms;
-    let mut scheduled = vm.volume.snapshots.iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
+    let attempt_ms = vm.volume.last_scheduled_ms();
+    let mut scheduled = vm.volume.snapshots().iter().filter(|snapshot| snapshot.origin == SnapshotOrigin::Schedule);
     if attempt_ms == 0 || scheduled.any(|snapshot| snapshot.created.millis() >= attempt_ms) {
         return None;
     }

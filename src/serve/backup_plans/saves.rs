@@ -232,7 +232,7 @@ fn readiness(state: &State, plan: &Plan, id: VmId) -> Readiness {
         }
     }
     let has_data = !vm.spec.is_diskless() && vm.power.actual() != ActualState::Defined;
-    let has_base = vm.volume.snapshots.iter().any(|snapshot| snapshot.base_of == Some(plan.id));
+    let has_base = vm.volume.snapshots().iter().any(|snapshot| snapshot.base_of == Some(plan.id));
     Readiness::Free { reads_whole_disk: has_data && (!has_base || plan.verify.error.is_some()) }
 }
 

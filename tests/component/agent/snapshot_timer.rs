@@ -11,7 +11,7 @@ fn start_timer(fixture: &Fixture) {
 }
 
 fn requested(fixture: &Fixture, vm: VmId) -> u32 {
-    fixture.vm(vm).volume.last_snapshot_number
+    fixture.vm(vm).volume.last_snapshot_number()
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,6 +36,7 @@ mod texts;
 mod tofu;
 mod tokens;
 mod uncommitted;
+mod unset;
 mod uploads;
 mod usage;
 mod users;

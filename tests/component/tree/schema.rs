@@ -29,6 +29,8 @@ async fn the_schema_has_every_verb_of_the_ctl_files() {
     for object in ["vms/1", "jobs/1", "nodes/alpha", "images/tiny", "jobs/queues/batch"] {
         let (kind, usage) = (object.rsplit('/').nth(1).unwrap(), cluster.read(&format!("{object}/ctl")).await);
         let listed = usage.lines().filter_map(|line| line.split(' ').next()).filter(|word| !["", "#"].contains(word));
+        // No form can write it.
+        let listed = listed.filter(|verb| *verb != "unset");
         assert_eq!(names(&schema["verbs"][kind]), listed.collect::<Vec<_>>());
     }
 }

@@ -24,7 +24,9 @@ async fn a_snapshot_is_a_directory_that_rmdir_removes() {
     report(&cluster, VmReport::Started { pid: 7 }).await;
     assert!(!cluster.read("vms/1/status").await.contains("snapshot"));
 
-    cluster.write("vms/1/ctl", "snapshot name=base").await.unwrap();
+    let refusal = cluster.write("vms/1/ctl", &format!("snapshot note={}", "é".repeat(201))).await.unwrap_err();
+    assert!(refusal.message.contains("up to 200 characters"), "{refusal}");
+    cluster.write("vms/1/ctl", "snapshot name=base note='before the upgrade'").await.unwrap();
     assert!(cluster.read("vms/1/status").await.contains("\ndisk-job taking snapshot base\n"));
     let wait = cluster.open(&cluster.root(), "vms/1/wait", OpenMode { read: true, ..OpenMode::default() }).unwrap();
     assert!(blocks(wait.handle.read(0, 100)));
@@ -38,6 +40,8 @@ async fn a_snapshot_is_a_directory_that_rmdir_removes() {
     assert!(list.lines().nth(1).unwrap().starts_with("base  ready"), "{list}");
     let json: serde_json::Value = serde_json::from_str(&cluster.read("vms/1/json").await).unwrap();
     assert_eq!(json["snapshots"][0]["stored"], 1 << 20);
+    assert_eq!(json["snapshots"][0]["note"], "before the upgrade");
+    assert!(list.ends_with("  before the upgrade\n") && status.contains("\nnote before the upgrade\n"));
 
     let directory = cluster.find("vms/1/snapshots").unwrap();
     let names = || cluster.list(directory).into_iter().map(|entry| entry.name).collect::<Vec<_>>();

@@ -99,7 +99,7 @@ fn choose(world: &World, state: &State, vm: &Vm, key: &str) -> Option<(String, E
         Some((line.to_string(), Box::new(effect)))
     }
     let mut random = world.random();
-    let snapshot = random.pick(&vm.volume.snapshots).map(|snapshot| snapshot.name.clone());
+    let snapshot = random.pick(vm.volume.snapshots()).map(|snapshot| snapshot.name.clone());
     let volume = random.pick(&Vec::from_iter(state.volumes.iter())).map(|volume| volume.name.clone());
     let has_ended = |old: &Vm, new: &Vm| !new.power.is_active() || new.power.generation() > old.power.generation();
     let name = key.to_owned();
@@ -112,7 +112,7 @@ fn choose(world: &World, state: &State, vm: &Vm, key: &str) -> Option<(String, E
         }
         23..25 => verb("pause", |_, new| new.power.actual() == ActualState::Paused),
         25..28 => verb("suspend", |_, new| new.power.has_suspended_memory()),
-        choice @ 28..50 if vm.volume.snapshots.len() < 4 => {
+        choice @ 28..50 if vm.volume.snapshots().len() < 4 => {
             verb(format!("snapshot name={name} memory={}", if choice < 35 { "yes" } else { "no" }), move |_, new| {
                 new.snapshot_named(&name).is_ok_and(|snapshot| snapshot.phase == SnapshotPhase::Ready)
             })

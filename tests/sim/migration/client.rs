@@ -21,7 +21,7 @@ pub async fn act(client: &mut SimClient) {
         83..91 => client.send_node_verb().await,
         91..97 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
         97..99 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain return=yes").await),
-        99..107 => send(client, "snapshot", |vm| vm.disk_node().is_some() && vm.volume.snapshots.len() < 3).await,
+        99..107 => send(client, "snapshot", |vm| vm.disk_node().is_some() && vm.volume.snapshots().len() < 3).await,
         107..111 => send_for_snapshot(client, "revert name").await,
         111..116 => send_for_snapshot(client, "remove-snapshot name").await,
         116..118 => send_for_snapshot(client, "clone snapshot").await,
@@ -42,7 +42,7 @@ pub async fn send(client: &SimClient, verb: &str, filter: impl Fn(&Vm) -> bool) 
 
 pub async fn send_for_snapshot(client: &SimClient, words: &str) {
     let state = client.world.reference().state.clone();
-    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|one| (vm.id.0, one.name.clone())));
+    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots().iter().map(|one| (vm.id.0, one.name.clone())));
     let snapshots: Vec<_> = snapshots.collect();
     let Some((id, name)) = client.world.random().pick(&snapshots) else { return };
     let _refused = client.tree.write(&format!("vms/{id}/ctl"), &format!("{words}={name}")).await;

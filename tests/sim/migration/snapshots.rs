@@ -44,7 +44,7 @@ impl SnapshotOracle {
             );
             violations.extend(self.updates.check(after, old, vm));
             self.follow_job(disks, before, after, old, vm);
-            for snapshot in vm.volume.snapshots.iter().filter(|_| !vm.volume.is_missing()) {
+            for snapshot in vm.volume.snapshots().iter().filter(|_| !vm.volume.is_missing()) {
                 let volumes = after.volumes.in_snapshot(vm, snapshot.id).map(|(volume, _)| volume.disk(after));
                 for disk in volumes.filter(|disk| disk.contents == Contents::Present).chain([vm.disk()]) {
                     violations.extend(self.check_layer(disks, &disk, snapshot.id, snapshot.phase));

@@ -105,7 +105,7 @@ impl UpdateOracle {
             self.rolled_back += 1;
         } else if new.spec.image != old.spec.image && new.spec.image == update.image {
             // If the new version cannot start, the same entry begins the snapshot of the failed state.
-            let newest = new.volume.snapshots.iter().rfind(|snapshot| snapshot.name.starts_with("before-update"));
+            let newest = new.volume.snapshots().iter().rfind(|snapshot| snapshot.name.starts_with("before-update"));
             if old.power.is_active() || newest.is_none_or(|snapshot| snapshot.phase != SnapshotPhase::Ready) {
                 return Some(format!(
                     "vm {} got image {} without a snapshot of its stopped disks",

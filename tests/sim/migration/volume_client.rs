@@ -9,7 +9,7 @@ const VOLUME_NAMES: u64 = 6;
 const VMS_MAX: usize = 20;
 
 pub async fn act(client: &SimClient) {
-    let can_save = |vm: &Vm| vm.power.is_running() && !vm.spec.is_diskless() && vm.volume.snapshots.len() < 3;
+    let can_save = |vm: &Vm| vm.power.is_running() && !vm.spec.is_diskless() && vm.volume.snapshots().len() < 3;
     let choice = client.world.random().below(150);
     match choice {
         0..8 => create(client).await,
@@ -69,7 +69,7 @@ pub async fn detach(client: &SimClient) {
 /// Reverts a VM while it is protected, so that the revert takes a safety snapshot first.
 async fn revert_protected(client: &SimClient) {
     let state = client.world.reference().state.clone();
-    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|snapshot| (vm.id, snapshot)));
+    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots().iter().map(|snapshot| (vm.id, snapshot)));
     let Some((vm, snapshot)) = pick(client, snapshots) else { return };
     let lines = format!("set protect=yes\nrevert name={}\nset protect=no\n", snapshot.name);
     let _refused = client.tree.write(&format!("vms/{vm}/ctl"), &lines).await;
@@ -96,7 +96,7 @@ async fn cancel(client: &SimClient) {
 
 async fn fork(client: &SimClient) {
     let state = client.world.reference().state.clone();
-    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots.iter().map(|snapshot| (vm.id, snapshot)));
+    let snapshots = state.vms.iter().flat_map(|vm| vm.volume.snapshots().iter().map(|snapshot| (vm.id, snapshot)));
     let Some((vm, snapshot)) = pick(client, snapshots.filter(|(_, snapshot)| snapshot.memory.is_some())) else {
         return;
     };

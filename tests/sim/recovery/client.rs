@@ -37,7 +37,7 @@ pub async fn act(client: &mut SimClient) {
         567..569 => client.send_node_verb().await,
         569..585 => drop(client.tree.write(&format!("nodes/{node}/ctl"), "undrain").await),
         585..610 => migrate_back(client).await,
-        610..613 => send(client, "snapshot", |vm| vm.volume.snapshots.len() < 2).await,
+        610..613 => send(client, "snapshot", |vm| vm.volume.snapshots().len() < 2).await,
         613..615 => send(client, "suspend", is_running).await,
         615..617 => send(client, "set idle=10s", is_running).await,
         617..625 => send(client, "blank-disk", |vm| vm.volume.is_missing()).await,

@@ -9,7 +9,7 @@ use blixard::engine::state::{DiskJobOutcome, EventKind, MigrationProgress, Reply
 fn migrating() -> (Cluster, u64) {
     let mut cluster = four_nodes();
     run_on_beta(&mut cluster, with_disk());
-    cluster.verb(1, VmVerb::Snapshot { name: Some("a".to_owned()), origin: SnapshotOrigin::User }).unwrap();
+    cluster.verb(1, VmVerb::Snapshot { name: Some("a".to_owned()), origin: SnapshotOrigin::User, note: None }).unwrap();
     let (job, outcome) = (
         cluster.expect_vm(1).operations.disk_job().unwrap(),
         DiskJobOutcome::Done { stored_bytes: 1, was_frozen: true },
@@ -39,7 +39,7 @@ fn the_switch_over_moves_the_vm_its_disk_and_its_allocation() {
         (vm.power.node(), vm.power.run().pid, vm.power.generation(), vm.is_settled()),
         (Some(NodeId(GAMMA)), Some(77), 1, true)
     );
-    assert_eq!((vm.power.run().migration_epoch, vm.volume.id().copy, vm.volume.snapshots.len()), (id, id, 1));
+    assert_eq!((vm.power.run().migration_epoch, vm.volume.id().copy, vm.volume.snapshots().len()), (id, id, 1));
     assert_eq!([BETA, GAMMA].map(|node| allocated(&cluster, node)), [(0, 0), needed]);
     assert_eq!(report_from(&mut cluster, BETA, 1, id, failure()).unwrap(), [Reply::Unchanged]);
     let exit = Command::VmReport { vm: VmId(1), generation: 1, report: VmReport::Ended };

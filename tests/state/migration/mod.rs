@@ -17,7 +17,7 @@ pub const BETA: u64 = 2;
 pub const GAMMA: u64 = 3;
 pub const DELTA: u64 = 4;
 pub const RECEIVED: MigrationReport = MigrationReport::Received { pid: 77 };
-pub const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User };
+pub const SNAPSHOT: VmVerb = VmVerb::Snapshot { name: None, origin: SnapshotOrigin::User, note: None };
 
 pub fn platform() -> Platform {
     let (machine_types, cpu_models) = (vec!["q35-7".to_owned()], vec!["Nehalem".to_owned()]);

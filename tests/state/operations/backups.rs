@@ -44,7 +44,7 @@ fn a_backup_is_exempt_from_the_limit_and_the_quota_and_excludes_a_second_one() {
     );
     tell(&mut cluster, backup, OperationVerb::Finish).unwrap();
     finish_job(&mut cluster);
-    assert_eq!(cluster.expect_vm(1).volume.snapshots.len(), SNAPSHOTS_MAX);
+    assert_eq!(cluster.expect_vm(1).volume.snapshots().len(), SNAPSHOTS_MAX);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_backup_without_a_client_ends_and_loses_its_snapshot() {
         assert_eq!(state_of(&cluster, backup), "failed");
         finish_job(&mut cluster);
         finish_job(&mut cluster);
-        assert_eq!(cluster.expect_vm(1).volume.snapshots, []);
+        assert_eq!(cluster.expect_vm(1).volume.snapshots(), []);
     }
 }
 
@@ -83,7 +83,7 @@ fn a_restore_fills_a_missing_disk_and_replaces_only_an_unprotected_one() {
     write_disk(&mut cluster, 1);
     tell(&mut cluster, restore, OperationVerb::Finish).unwrap();
     let volume = &cluster.expect_vm(1).volume;
-    assert_eq!((volume.contents(), volume.snapshots.len()), (&Contents::Present, 0));
+    assert_eq!((volume.contents(), volume.snapshots().len()), (&Contents::Present, 0));
 
     assert_eq!(restore_disk(&mut cluster, "root", true), Err(Code::Busy));
     assert_refused(&mut cluster, 1, VmVerb::Delete, Code::Busy, "protect=no");

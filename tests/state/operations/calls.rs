@@ -169,7 +169,7 @@ fn a_scheduled_snapshot_waits_for_a_move() {
         ("done", &None)
     );
     node_report(&mut cluster, 1, due).unwrap();
-    assert_eq!(cluster.expect_vm(1).volume.snapshots.len(), 1);
+    assert_eq!(cluster.expect_vm(1).volume.snapshots().len(), 1);
     finish_job(&mut cluster);
     let repeated = call(&mut cluster, to_shared);
     assert_eq!(answer(&cluster, repeated), "done");

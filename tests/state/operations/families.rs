@@ -53,7 +53,7 @@ proptest! {
             let (by, command) = match kind {
                 0 => (guest, new_vm(None, VmSpec { tree: Some(TreeAccess::Children), ..with_disk() })),
                 1 => (guest, verb(actor, fork())),
-                2 => (guest, verb(target, VmVerb::SnapshotMemory { name: Some("warm".to_owned()) })),
+                2 => (guest, verb(target, VmVerb::SnapshotMemory { name: Some("warm".to_owned()), note: None })),
                 3 | 4 => (guest, verb(target, VmVerb::Kill)),
                 5 => (guest, verb(target, VmVerb::Delete)),
                 6 => (user("root"), verb(target, VmVerb::Delete)),

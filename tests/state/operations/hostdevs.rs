@@ -348,7 +348,7 @@ fn a_vm_keeps_its_hostdev_when_its_owner_loses_the_right() {
 #[test]
 fn its_memory_is_neither_saved_nor_migrated() {
     let mut cluster = holding_in(four_nodes_storing_warnings());
-    for verb in [migrate(""), VmVerb::Suspend, VmVerb::SnapshotMemory { name: None }] {
+    for verb in [migrate(""), VmVerb::Suspend, VmVerb::SnapshotMemory { name: None, note: None }] {
         assert_refused(&mut cluster, 1, verb, Code::Busy, "it has hostdev stick");
     }
     assert_refused(&mut cluster, 1, sleepy(true), Code::Invalid, "cannot sleep");
@@ -362,7 +362,7 @@ fn its_memory_is_neither_saved_nor_migrated() {
 
 #[test]
 fn a_vm_whose_memory_is_saved_or_migrated_gets_none() {
-    for verb in [migrate(""), VmVerb::Suspend, VmVerb::SnapshotMemory { name: None }] {
+    for verb in [migrate(""), VmVerb::Suspend, VmVerb::SnapshotMemory { name: None, note: None }] {
         let mut cluster = running();
         define(&mut cluster, "stick", "beta,port=1-1 gamma,port=1-1").unwrap();
         cluster.verb(1, verb).unwrap();

@@ -16,7 +16,7 @@ fn generation_id(cluster: &Cluster, vm: u64) -> String {
 }
 
 fn warm_snapshot() -> VmVerb {
-    VmVerb::SnapshotMemory { name: Some("warm".to_owned()) }
+    VmVerb::SnapshotMemory { name: Some("warm".to_owned()), note: None }
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn the_vm_starts_at_the_newest_copy_with_the_snapshots_of_its_files() {
     let mut cluster = running();
     take(&mut cluster);
     take(&mut cluster);
-    let kept = cluster.expect_vm(1).volume.snapshots[1].id.0;
+    let kept = cluster.expect_vm(1).volume.snapshots()[1].id.0;
     lose_disk(&mut cluster);
     let newer = DiskId { since: 0, copy: 5_000 };
     start(&mut cluster, [Some(found(DiskId::default(), &[])), Some(found(newer, &[kept, 9_000]))]);
@@ -64,7 +64,7 @@ fn the_vm_starts_at_the_newest_copy_with_the_snapshots_of_its_files() {
         (Some(NodeId(DELTA)), ActualState::Starting, Some(newer))
     );
     take(&mut cluster);
-    let snapshots = cluster.expect_vm(1).volume.snapshots.iter().map(|snapshot| (&*snapshot.name, snapshot.id.0));
+    let snapshots = cluster.expect_vm(1).volume.snapshots().iter().map(|snapshot| (&*snapshot.name, snapshot.id.0));
     assert_eq!(snapshots.collect::<Vec<_>>(), [("snap-2", kept), ("found-3", 9_000), ("snap-4", 9_001)]);
 }
 

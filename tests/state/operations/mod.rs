@@ -69,7 +69,7 @@ fn finish_job(cluster: &mut Cluster) {
 fn take(cluster: &mut Cluster) -> String {
     cluster.verb(1, SNAPSHOT).unwrap();
     finish_job(cluster);
-    cluster.expect_vm(1).volume.snapshots.last().unwrap().name.to_string()
+    cluster.expect_vm(1).volume.snapshots().last().unwrap().name.to_string()
 }
 
 fn id_of(cluster: &Cluster, vm: u64, kind: OperationKind) -> OperationId {

@@ -183,7 +183,7 @@ fn the_vm_and_its_volumes_keep_their_identity_and_lose_their_snapshots() {
     let (new, data) = (cluster.expect_vm(1), volume(&cluster, "data"));
     assert_eq!((new.identity(), &new.name, new.ip, new.mac()), (old.identity(), &old.name, old.ip, old.mac()));
     assert_eq!((data.id, data.identity(), data.vm), (old_data.id, old_data.identity(), Some(VmId(1))));
-    assert!(data.is_ready_on(NodeId(GAMMA)) && data.layers.is_empty() && new.volume.snapshots.is_empty());
+    assert!(data.is_ready_on(NodeId(GAMMA)) && data.layers.is_empty() && new.volume.snapshots().is_empty());
     assert!(new.power.generation() > old.power.generation() && new.operations.disk_move().is_none());
 }
 

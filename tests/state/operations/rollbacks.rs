@@ -162,7 +162,7 @@ fn the_database_is_saved_between_the_versions_until_a_second_success() {
     assert_refused(&mut cluster, 1, update_with(Some("b"), true, options.clone()), Code::Invalid, "a VM of after=");
     cluster.submit_ok(user("root"), services::set(1, changes("after=db")));
     let numbers =
-        |cluster: &Cluster| Vec::from_iter(cluster.expect_vm(2).volume.snapshots.iter().map(|one| one.number));
+        |cluster: &Cluster| Vec::from_iter(cluster.expect_vm(2).volume.snapshots().iter().map(|one| one.number));
 
     let mut failing = cluster.clone();
     let id = call(&mut failing, update_with(Some("b"), true, options.clone()));
@@ -235,7 +235,7 @@ impl Service {
         let was_accepted = cluster.verb(1, verb) == Ok(Reply::Done);
         while self.report() {
             let kept =
-                self.cluster.expect_vm(1).volume.snapshots.iter().filter(|one| one.phase == SnapshotPhase::Ready);
+                self.cluster.expect_vm(1).volume.snapshots().iter().filter(|one| one.phase == SnapshotPhase::Ready);
             let mut copies = kept.map(|one| &self.snapshots[&one.id]).chain([&self.disk]);
             assert!(copies.any(|data| *data == self.last_good), "{:?} is gone", self.last_good.1);
         }

@@ -9,7 +9,7 @@ fn revert(name: &str) -> VmVerb {
 }
 
 fn names(cluster: &Cluster) -> Vec<&str> {
-    cluster.expect_vm(1).volume.snapshots.iter().map(|snapshot| &*snapshot.name).collect()
+    cluster.expect_vm(1).volume.snapshots().iter().map(|snapshot| &*snapshot.name).collect()
 }
 
 fn safety_snapshot(cluster: &Cluster) -> Option<&str> {

@@ -14,7 +14,7 @@ pub(super) const UNDO: VmVerb = VmVerb::UndoRecovery { kept: None };
 
 /// Beta has returned, and its kept volumes are ready.
 pub(super) fn stopped_after_recovery(mut cluster: Cluster) -> Cluster {
-    let snapshots = Vec::from_iter(cluster.expect_vm(1).volume.snapshots.iter().map(|snapshot| snapshot.id));
+    let snapshots = Vec::from_iter(cluster.expect_vm(1).volume.snapshots().iter().map(|snapshot| snapshot.id));
     lose_and_recover(&mut cluster);
     restore(&mut cluster, 1);
     return_and_stop(&mut cluster, &snapshots);
@@ -48,7 +48,7 @@ fn undo(cluster: &mut Cluster, verb: VmVerb) {
 fn the_vm_gets_its_old_disks_with_their_names_settings_and_snapshots() {
     let mut cluster = with_data();
     assert!(run(&mut cluster, 1, SNAPSHOT));
-    let (snapshots, data) = (cluster.expect_vm(1).volume.snapshots.clone(), volume(&cluster, "data"));
+    let (snapshots, data) = (cluster.expect_vm(1).volume.snapshots().to_vec(), volume(&cluster, "data"));
     let mut cluster = stopped_after_recovery(cluster);
     let kept_data = volume(&cluster, "data-kept");
 
@@ -58,7 +58,7 @@ fn the_vm_gets_its_old_disks_with_their_names_settings_and_snapshots() {
     report_layers(&mut cluster, "web-root-kept", &[snapshots[0].id]);
     assert_eq!(state_of(&cluster, operation), "done");
     assert_is(&cluster, 1, ActualState::Stopped, BETA);
-    assert_eq!(Vec::from_iter(cluster.expect_vm(1).volume.snapshots.iter().map(|one| &*one.name)), ["snap-1"]);
+    assert_eq!(Vec::from_iter(cluster.expect_vm(1).volume.snapshots().iter().map(|one| &*one.name)), ["snap-1"]);
 
     let returned = volume(&cluster, "data");
     assert_eq!((returned.id, returned.vm, returned.node), (kept_data.id, Some(VmId(1)), Some(NodeId(BETA))));

@@ -69,7 +69,7 @@ fn warnings(cluster: &Cluster, id: CallId) -> String {
 
 /// Each with its image.
 pub(super) fn snapshots(cluster: &Cluster) -> String {
-    let all = cluster.expect_vm(1).volume.snapshots.iter();
+    let all = cluster.expect_vm(1).volume.snapshots().iter();
     Vec::from_iter(all.map(|one| format!("{}={}", one.name, one.image().unwrap()))).join(" ")
 }
 
@@ -88,7 +88,7 @@ fn it_is_done_only_when_the_check_passes() {
     serve(&mut cluster);
     let vm = cluster.expect_vm(1);
     assert_eq!((vm.effective_spec().image.as_str(), snapshots(&cluster).as_str()), ("b", "before-update-1=a"));
-    assert_eq!(cluster.state.volumes.in_snapshot(vm, vm.volume.snapshots[0].id).count(), 1);
+    assert_eq!(cluster.state.volumes.in_snapshot(vm, vm.volume.snapshots()[0].id).count(), 1);
     assert!(cluster.state.answer_to_call(id).is_none() && is_holding(&cluster));
 
     check(&mut cluster, HealthState::Healthy);
@@ -191,7 +191,11 @@ fn after_a_rollback_to_a_broken_version_it_names_the_last_good_one() {
 fn a_rollback_keeps_the_failed_state_until_a_later_update_is_done() {
     let mut cluster = serving("check=tcp:80");
     check(&mut cluster, HealthState::Healthy);
-    assert!(run(&mut cluster, 1, VmVerb::Snapshot { name: Some("own".into()), origin: SnapshotOrigin::User }));
+    assert!(run(
+        &mut cluster,
+        1,
+        VmVerb::Snapshot { name: Some("own".into()), origin: SnapshotOrigin::User, note: None }
+    ));
     let id = call(&mut cluster, update_to("b", true));
     serve(&mut cluster);
     check(&mut cluster, HealthState::Unhealthy);
@@ -204,7 +208,7 @@ fn a_rollback_keeps_the_failed_state_until_a_later_update_is_done() {
 
     call(&mut cluster, update_to("c", true));
     serve(&mut cluster);
-    assert_eq!(cluster.expect_vm(1).volume.snapshots.len(), 4);
+    assert_eq!(cluster.expect_vm(1).volume.snapshots().len(), 4);
     check(&mut cluster, HealthState::Healthy);
     settle(&mut cluster);
     assert_eq!(snapshots(&cluster), "own=a before-update-4=a");
@@ -398,13 +402,13 @@ fn check_step(before: &State, after: &State) {
     let (old, new) = (before.vms.get(VmId(1)).unwrap(), after.vms.get(VmId(1)).unwrap());
     let was_reverted = old.operations.has(OperationKind::Revert);
     if new.spec.image != old.spec.image && !was_reverted {
-        let newest = new.volume.snapshots.iter().rfind(|one| one.name.starts_with("before-update")).unwrap();
+        let newest = new.volume.snapshots().iter().rfind(|one| one.name.starts_with("before-update")).unwrap();
         let has_written_the_data = newest.image() == Some(&new.spec.image);
         assert!(newest.phase == SnapshotPhase::Ready || has_written_the_data, "another image needs a snapshot");
         assert!(!old.power.is_active(), "that snapshot is of the stopped VM");
     }
     if !was_reverted && new.operations.has(OperationKind::Revert) {
-        let newest = new.volume.snapshots.iter().rfind(|one| !one.is_temporary).unwrap();
+        let newest = new.volume.snapshots().iter().rfind(|one| !one.is_temporary).unwrap();
         let saves_present = newest.name.starts_with("failed-update") || newest.origin == SnapshotOrigin::Rollback;
         assert!(saves_present && newest.phase == SnapshotPhase::Ready);
     }

@@ -13,7 +13,7 @@ fn a_fork_gets_the_files_that_its_snapshot_was_taken_with() {
     cluster.create_vm(with(&format!("image=a disk=8M file={file}")));
     assert!(run(&mut cluster, 1, VmVerb::Start));
     cluster.report(1, crate::services::running(&[])).unwrap();
-    assert!(run(&mut cluster, 1, VmVerb::SnapshotMemory { name: Some("warm".to_owned()) }));
+    assert!(run(&mut cluster, 1, VmVerb::SnapshotMemory { name: Some("warm".to_owned()), note: None }));
     assert!(run(&mut cluster, 1, set(changes("file="))) && run(&mut cluster, 1, VmVerb::Restart));
     wait(&mut cluster);
     assert!(is_stored(&cluster.state, &file));

@@ -110,7 +110,7 @@ pub(super) fn forkable() -> Cluster {
     cluster.submit_ok(user("root"), Command::Plan { name: "all".to_owned(), verb: PlanVerb::New(plan.into()) });
     create(&mut cluster, "a").unwrap();
     assert!(run(&mut cluster, 1, attach("a")));
-    assert!(run(&mut cluster, 1, VmVerb::SnapshotMemory { name: Some("warm".to_owned()) }));
+    assert!(run(&mut cluster, 1, VmVerb::SnapshotMemory { name: Some("warm".to_owned()), note: None }));
     cluster
 }
 
@@ -159,7 +159,7 @@ fn play(cluster: &mut Cluster, model: &mut Model, (action, vm, index): (u8, usiz
             let Ok(Reply::Created(fork)) = cluster.verb(id, fork(action == 4)) else { return };
             settle(cluster);
             let forked = cluster.expect_vm(fork);
-            assert_eq!(cluster.state.volumes.outside_snapshot(forked, forked.volume.snapshots[0].id).count(), 0);
+            assert_eq!(cluster.state.volumes.outside_snapshot(forked, forked.volume.snapshots()[0].id).count(), 0);
             for copy in cluster.state.volumes.attached_to(forked) {
                 model.insert(
                     copy.name.to_string(),
@@ -175,7 +175,7 @@ fn play(cluster: &mut Cluster, model: &mut Model, (action, vm, index): (u8, usiz
             }
         }
         (7, _) => assert!(run(cluster, id, if can_plug { VmVerb::Suspend } else { VmVerb::Resume })),
-        (8, _) => drop(cluster.verb(id, VmVerb::SnapshotMemory { name: Some("warm".to_owned()) })),
+        (8, _) => drop(cluster.verb(id, VmVerb::SnapshotMemory { name: Some("warm".to_owned()), note: None })),
         (9, _) => drop(cluster.verb(id, VmVerb::Revert { name: "warm".to_owned(), with_image: false })),
         (10, _) => drop(cluster.verb(id, VmVerb::RemoveSnapshot { name: "warm".to_owned() })),
         (11, _) => {
@@ -327,7 +327,7 @@ fn a_failed_write_stays_recorded_until_the_next_one() {
     node_report(&mut cluster, 1, VmReport::DiskWrite(DiskWrite::failed("truncated"))).unwrap();
 
     // The merge of a snapshot clears the volume's `error`.
-    let named = VmVerb::Snapshot { name: Some("s".to_owned()), origin: SnapshotOrigin::User };
+    let named = VmVerb::Snapshot { name: Some("s".to_owned()), origin: SnapshotOrigin::User, note: None };
     for verb in [attach("b"), VmVerb::Start, named, VmVerb::RemoveSnapshot { name: "s".into() }, VmVerb::Kill] {
         assert!(run(&mut cluster, 1, verb));
     }

@@ -18,6 +18,7 @@ enum Outcome {
 /// A VM called `child` is deleted after its step.
 const STEPS: &[(&str, Outcome)] = &[
     ("set note=tried", Outcome::Done),
+    ("unset note", Outcome::Done),
     ("pause", Outcome::Done),
     ("resume", Outcome::Done),
     ("snapshot name=old", Outcome::Done),

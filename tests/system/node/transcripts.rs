@@ -58,6 +58,11 @@ fn the_first_guess_works() {
 }
 
 #[test]
+fn habits_from_multipass_work_or_get_a_tip() {
+    run_transcript(&simulated(), "bash", "multipass-habits.sh");
+}
+
+#[test]
 fn a_script_gets_names_and_values() {
     run_transcript(&simulated(), "bash", "scripts.sh");
 }

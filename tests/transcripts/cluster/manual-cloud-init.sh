@@ -19,6 +19,8 @@ $ grep -c 'load average' $SCRATCH/output; guest web 'cat ~debian/site/index.html
 1
 page
 setting
+$ grep -c '^Host web.blixard$' ~/.ssh/config
+1
 $ follow vms/cloud-init.md#set-ssh-keys; eventually guest web '! grep ssh- ~debian/.ssh/authorized_keys'
 $ follow vms/cloud-init.md#run-cloud-init-again; eventually guest web 'test $(grep -c ran /runs) = 2'
 $ clean_up

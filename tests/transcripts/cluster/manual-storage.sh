@@ -8,8 +8,8 @@ $ launch web disk=8M storage=local; on_disk() { guest $1 "mount /dev/vda /mnt; c
 $ guest web 'mke2fs /dev/vda >/dev/null; mkdir -p /mnt'; on_disk web 'mkdir etc; echo old >etc/app.conf'
 $ follow storage/snapshots.md#take-a-snapshot; cat $SCRATCH/output
 before-upgrade
-name            state  created                   origin  frozen  disk  stored  id  memory  image
-before-upgrade  ready  ...  user    ...
+name            state  created                   origin  frozen  disk  stored  id  memory  image  note
+before-upgrade  ready  ...  user    ...  PostgreSQL 15
 $ on_disk web 'echo new >etc/app.conf'; follow storage/snapshots.md#revert-to-a-snapshot; cat $home/app.conf
 old
 $ guest web 'mkdir -p /mnt'; on_disk web 'cat etc/app.conf'

@@ -13,6 +13,7 @@ web stopped
 web running
 web running
 $ follow vms/vms.md#check-a-vms-state; cat $SCRATCH/output; guest web 'nproc; cat /sys/block/vda/size'
+web ready
 running
 2
 40960

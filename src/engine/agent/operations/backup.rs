@@ -57,7 +57,7 @@ impl Backup {
     async fn try_reply(&mut self, request: ChunkRequest) -> Result<Vec<u8>> {
         let Backup { volumes, volume, snapshot, .. } = self;
         let (vm, pin) = volumes.pin(volume.vm, Some(*snapshot)).await?;
-        let version = (*pin, vm.volume.snapshots.partition_point(|older| older.id < *snapshot));
+        let version = (*pin, vm.volume.snapshots().partition_point(|older| older.id < *snapshot));
         let mut reader = match self.open.take().filter(|open| open.version == version) {
             Some(open) => open.reader,
             None => {

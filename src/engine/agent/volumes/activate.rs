@@ -106,7 +106,7 @@ impl Volumes {
             return lost.map(missing).map_or(Ok(()), Err);
         }
         let damaged = &disk.damaged_layers;
-        let recorded = vm.volume.snapshots.iter().map(|snapshot| (snapshot.id, damaged.contains(&snapshot.id)));
+        let recorded = vm.volume.snapshots().iter().map(|snapshot| (snapshot.id, damaged.contains(&snapshot.id)));
         if !vm.operations.is_empty() || recorded.eq(snapshots.iter().map(|found| (found.id, found.is_damaged))) {
             return Ok(());
         }

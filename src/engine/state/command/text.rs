@@ -289,9 +289,10 @@ impl fmt::Display for VmVerb {
                 quoted_attr(f, "name", name.as_deref())
             }
             VmVerb::Suspend => f.write_str("suspend"),
-            VmVerb::SnapshotMemory { name } => {
+            VmVerb::SnapshotMemory { name, note } => {
                 f.write_str("snapshot memory=yes")?;
-                quoted_attr(f, "name", name.as_deref())
+                quoted_attr(f, "name", name.as_deref())?;
+                quoted_attr(f, "note", note.as_deref())
             }
             VmVerb::Fork { snapshot, name, changes } => {
                 write!(f, "fork snapshot={}{changes}", quote(snapshot))?;
@@ -301,10 +302,11 @@ impl fmt::Display for VmVerb {
                 f.write_str("clone")?;
                 quoted_attr(f, "name", name.as_deref())
             }
-            VmVerb::Snapshot { name, origin } => {
+            VmVerb::Snapshot { name, origin, note } => {
                 f.write_str("snapshot")?;
                 quoted_attr(f, "name", name.as_deref())?;
-                write!(f, " origin={origin}")
+                write!(f, " origin={origin}")?;
+                quoted_attr(f, "note", note.as_deref())
             }
             VmVerb::Migrate { node, bandwidth } => {
                 f.write_str("migrate")?;

@@ -60,6 +60,8 @@ pub enum VmVerb {
         /// Defaults to a prefix for the origin, and a number.
         name: Option<String>,
         origin: SnapshotOrigin,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        note: Option<String>,
     },
     /// Gives the disk the contents of a snapshot. A VM that runs is killed and started again.
     Revert {
@@ -106,6 +108,8 @@ pub enum VmVerb {
     /// Takes a snapshot of the disks and the memory.
     SnapshotMemory {
         name: Option<String>,
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        note: Option<String>,
     },
     /// Creates a running VM from such a snapshot.
     Fork {
@@ -190,6 +194,7 @@ impl VmVerb {
             | VmVerb::Resume
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Update { options, .. } if *options != UpdateOptions::default() => RULES_RISKS,
+            VmVerb::Snapshot { note: Some(_), .. } | VmVerb::SnapshotMemory { note: Some(_), .. } => RULES_RISKS,
             VmVerb::Update { .. } | VmVerb::Snapshot { origin: SnapshotOrigin::Update, .. } => RULES_SWEEPS,
             VmVerb::Rollback | VmVerb::Snapshot { origin: SnapshotOrigin::Revert | SnapshotOrigin::Rollback, .. } => {
                 RULES_RISKS

@@ -28,7 +28,7 @@ pub(crate) fn vm_verb(
 ) -> Result<Reply, Refusal> {
     let vm = tx.state.vms.existing(id)?;
     tx.check_vm_permission(id, verb.permission())?;
-    conditions.check_version(format_args!("vm {id}"), vm.version)?;
+    conditions.check_version(vm.display_name(), vm.version)?;
     if line_up(tx, &vm, verb)? {
         return Ok(Reply::Done);
     }
@@ -81,7 +81,7 @@ fn apply_verb(tx: &mut Transaction<'_>, vm: &mut VmDraft, verb: &VmVerb) -> Resu
         }
         VmVerb::Kill => vm.kill(),
         VmVerb::Suspend => snapshot::suspend(tx, vm, false),
-        VmVerb::SnapshotMemory { name } => snapshot::take_with_memory(tx, vm, name.as_deref()),
+        VmVerb::SnapshotMemory { name, note } => snapshot::take_with_memory(tx, vm, name.as_deref(), note.as_deref()),
         VmVerb::Restart => vm.restart(),
         VmVerb::Pause => vm.check_not_in(OperationKind::Migrate).and_then(|()| vm.pause()),
         VmVerb::Resume => vm.resume(),
@@ -102,7 +102,7 @@ fn apply_verb(tx: &mut Transaction<'_>, vm: &mut VmDraft, verb: &VmVerb) -> Resu
         VmVerb::ForgetShare { path } => shares::forget_share(vm, path),
         VmVerb::BlankDisk => blank_disk(tx, vm),
         VmVerb::UndoRecovery { kept } => undo::begin(tx, vm, kept.as_deref()),
-        VmVerb::Snapshot { name, origin } => snapshot::take(tx, vm, name.as_deref(), *origin),
+        VmVerb::Snapshot { name, origin, note } => snapshot::take(tx, vm, name.as_deref(), *origin, note.as_deref()),
         VmVerb::Revert { name, with_image } => snapshot::revert(tx, vm, name, *with_image),
         VmVerb::RemoveSnapshot { name } => snapshot::remove(tx.state, vm, name),
         VmVerb::Migrate { node, bandwidth } => migration::migrate(tx, vm, node.as_deref(), *bandwidth),

@@ -44,13 +44,13 @@ pub struct Volume {
     /// Counts as a snapshot while it is being cloned, for the layer that it will share with other forks.
     pub(crate) reserved_bytes: u64,
     /// Oldest first.
-    pub snapshots: Vec<Snapshot>,
+    pub(crate) snapshots: Vec<Snapshot>,
     /// The last [`Snapshot::number`] that was given out.
-    pub last_snapshot_number: u32,
+    pub(crate) last_snapshot_number: u32,
     /// The highest snapshot id so far, once snapshots have been found that are newer than the log.
     pub(crate) last_snapshot_id: Option<SnapshotId>,
     /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
-    pub last_scheduled_ms: u64,
+    pub(crate) last_scheduled_ms: u64,
     /// The timestamp of its last revert, restore or write; 0 if none. See [`crate::vm::generation_id`].
     pub(crate) replaced_at: u64,
 }
@@ -95,6 +95,20 @@ pub enum Contents {
 impl Volume {
     pub fn id(&self) -> DiskId {
         self.id
+    }
+
+    /// Oldest first.
+    pub fn snapshots(&self) -> &[Snapshot] {
+        &self.snapshots
+    }
+
+    pub fn last_snapshot_number(&self) -> u32 {
+        self.last_snapshot_number
+    }
+
+    /// When its last scheduled snapshot was started or skipped, in cluster time; 0 if never.
+    pub fn last_scheduled_ms(&self) -> u64 {
+        self.last_scheduled_ms
     }
 
     pub fn contents(&self) -> &Contents {

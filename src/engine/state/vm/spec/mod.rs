@@ -382,7 +382,7 @@ impl fmt::Display for VmSpec {
 }
 
 /// Every VM has a value for these, which the cluster has chosen if the user gave none.
-const NEVER_UNSET: [&str; 4] = ["disk", "firmware", "hardware", "mac"];
+pub const NEVER_UNSET: [&str; 4] = ["disk", "firmware", "hardware", "mac"];
 
 impl SpecChanges {
     /// Parses the attributes of `set`. An empty value removes an optional one.

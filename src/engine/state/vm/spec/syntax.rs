@@ -294,6 +294,38 @@ impl Syntax<u64> for ZeroIsOff {
     }
 }
 
+/// An interval that may also be a word, such as `daily`.
+pub(super) struct Interval(pub(super) ZeroIsOff);
+
+impl Syntax<u64> for Interval {
+    fn form(&self) -> Form {
+        self.0.form()
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<u64, Refusal> {
+        let text = match word.text {
+            "hourly" | "@hourly" => "1h",
+            "daily" | "@daily" => "1d",
+            "weekly" | "@weekly" => "7d",
+            "never" | "off" => "0",
+            duration => duration,
+        };
+        self.0.parse(Word { text, ..word })
+    }
+
+    fn check(&self, name: &str, ms: &u64) -> Result<(), Refusal> {
+        self.0.check(name, ms)
+    }
+
+    fn print(&self, ms: &u64, line: &mut Printer<'_>) -> fmt::Result {
+        self.0.print(ms, line)
+    }
+
+    fn json(&self, ms: &u64) -> Value {
+        self.0.json(ms)
+    }
+}
+
 /// Names separated by commas, up to this many.
 pub(super) struct NameList(pub(super) usize);
 

@@ -4,8 +4,8 @@ use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
 use super::serving::{Hosts, IDLE_MS, Origins, Ports};
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, HostHeader, MacAddress, NameList, Note, PortForwards, SshKeys, Uuid,
-    ZeroIsOff,
+    CpuModel, HardwareVersion, HealthChecks, HostHeader, Interval, MacAddress, NameList, Note, PortForwards, SshKeys,
+    Uuid, ZeroIsOff,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
@@ -207,8 +207,8 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .dropped_by(TRIALS),
     row(
         "snapshot-every",
-        settable!(snapshot_every_ms, Optional(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS)))),
-        "the interval between scheduled snapshots while it runs: at least 1m, or 0 for none",
+        settable!(snapshot_every_ms, Optional(Interval(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS))))),
+        "the interval between scheduled snapshots while it runs: at least 1m, hourly, daily, weekly, or 0 for none",
     )
     .since(RULES_SNAPSHOTS)
     .default_text("0")

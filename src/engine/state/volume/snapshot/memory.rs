@@ -100,9 +100,10 @@ pub(crate) fn take_with_memory(
     tx: &Transaction<'_>,
     vm: &mut VmDraft,
     name: Option<&str>,
+    note: Option<&str>,
 ) -> Result<VmTransition, Refusal> {
     check_no_hostdev(vm)?;
-    let change = take(tx, vm, name, SnapshotOrigin::User)?;
+    let change = take(tx, vm, name, SnapshotOrigin::User, note)?;
     add_memory(vm, tx.rules(), false).map(|()| change)
 }
 

@@ -123,6 +123,9 @@ pub struct Snapshot {
     pub has_good_version: bool,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub taken_for: Option<DependentUpdate>,
+    /// The user's description.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub note: Option<Arc<str>>,
 }
 
 /// The update of another VM that has taken a snapshot of this one, because its new version may change this one's data.
@@ -165,6 +168,7 @@ impl Snapshot {
             reverts_settings: false,
             has_good_version: false,
             taken_for: None,
+            note: None,
         }
     }
 

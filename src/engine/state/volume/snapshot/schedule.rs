@@ -71,7 +71,7 @@ pub(crate) fn snapshot_due(tx: &Transaction<'_>, vm: &mut VmDraft, due_ms: u64) 
     }
     vm.volume.last_scheduled_ms = tx.cx.now.millis();
     let mut taking = vm.clone();
-    let taken = take(tx, &mut taking, None, SnapshotOrigin::Schedule)
+    let taken = take(tx, &mut taking, None, SnapshotOrigin::Schedule, None)
         .and_then(|change| tx.state.check_user_quota(&vm.owner, taking.usage().minus(vm.usage())).map(|()| change));
     match taken {
         Ok(change) => {

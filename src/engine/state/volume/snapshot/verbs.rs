@@ -10,6 +10,10 @@ use crate::{
     ActualState, DesiredState, DiskJob, DiskJobEvent, OperationKind, SnapshotId, State, Vm, VmDraft, VmTransition, Work,
 };
 use blixard_text::{Refusal, name};
+use std::sync::Arc;
+
+/// A note is a column of the list of snapshots.
+const NOTE_CHARS_MAX: usize = 200;
 
 /// Starts to take a snapshot. The caller checks the quota.
 pub(crate) fn take(
@@ -17,7 +21,11 @@ pub(crate) fn take(
     vm: &mut VmDraft,
     name: Option<&str>,
     origin: SnapshotOrigin,
+    note: Option<&str>,
 ) -> Result<VmTransition, Refusal> {
+    if let Some(note) = note {
+        check_note(note)?;
+    }
     if let Some(name) = name {
         name::check(name)?;
         if vm.snapshot_named(name).is_ok() {
@@ -41,7 +49,18 @@ pub(crate) fn take(
             )));
         }
     };
-    begin(tx, vm, name, prefix, origin, false).map(|(_, change)| change)
+    let (id, change) = begin(tx, vm, name, prefix, origin, false)?;
+    if let Some(snapshot) = vm.volume.snapshots.iter_mut().find(|snapshot| snapshot.id == id) {
+        snapshot.note = note.map(Arc::from);
+    }
+    Ok(change)
+}
+
+fn check_note(note: &str) -> Result<(), Refusal> {
+    if note.chars().count() > NOTE_CHARS_MAX || note.contains(char::is_control) {
+        return Err(Refusal::invalid(format!("invalid note=: give one line of up to {NOTE_CHARS_MAX} characters")));
+    }
+    Ok(())
 }
 
 /// Starts to take the snapshot of a backup or a clone.

@@ -77,6 +77,7 @@ pub const STEPS: &[Step] = &[
     step("vms set limits", "blixard set g iops=NUMBER", |_| true),
     step("vms set defaults", "blixard set g tpm=no display=none nic-model=virtio", |_| true),
     step("vms set lists", "blixard set g egress+=10.9.9.9 && blixard set g egress-=10.9.9.9", |_| true),
+    step("vms unset", "blixard unset g iops nic-model", |_| true),
     step("vms address", "blixard vm address g", |vm| {
         vm.snapshots.iter_mut().for_each(|snapshot| snapshot.is_readdressed = true);
         vm.power == Power::Stopped
