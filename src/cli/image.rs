@@ -178,6 +178,10 @@ async fn prune(client: &Cluster, names: &[String]) -> Result<(), Failure> {
     let after: Vec<Image> = client.list("images").await?;
     let is_gone = |old: &&Image| old.replaced_by.is_some() && after.iter().all(|image| image.id != old.id);
     before.iter().filter(is_gone).try_for_each(|image| print(format!("{}\n", image.name).as_bytes()))?;
+    // Docker's command of this name deletes more.
+    if before.iter().all(|image| image.replaced_by.is_none()) {
+        print_error("note: no image has a replaced version; 'blixard image delete IMAGE' deletes a current one");
+    }
     if is_interactive() {
         note_kept_versions(&after, names);
     }

@@ -95,7 +95,7 @@ fn mount_at(at: &ConnectArgs, operands: &[String]) -> Result<(), String> {
         && is_meant_as_share(source, target)
     {
         return Err("'mount' shows the cluster's file tree on this machine; 'blixard share DIR VM:/PATH' mounts a \
-                    directory in a VM"
+                    directory in a VM, for as long as that command runs"
             .to_owned());
     }
     let (nodes, dir) = match operands {

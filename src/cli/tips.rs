@@ -76,12 +76,23 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "publish expose", "'blixard set VM publish+=8080:80' publishes a port of a VM on its node"),
     ("", "port-forward tunnel", "'blixard forward VM 8080:80' forwards a port of this machine"),
     ("", "net", "a network is called a pool: see 'blixard pool list'"),
-    ("", "stats", "'blixard top' shows the current usage, and 'blixard usage' that of the past"),
+    (
+        "",
+        "stats",
+        "'blixard top' shows the current usage, 'blixard cat vms/VM/stats' prints it once, and 'blixard usage' \
+         prints that of the past",
+    ),
     ("", "events monitor history", EVENTS),
     ("image", "export", "'blixard cat images/NAME/data > FILE' exports an image"),
     ("node", "resume", "'blixard node undrain NAME' lets a node take VMs again"),
     ("backup prune", "--keep", "--keep-last 3 keeps the newest three; see --keep-daily for older ones"),
-    ("", "system health", "'blixard status' prints the cluster's status, and 'blixard doctor' checks this host"),
+    ("", "health", "'blixard status' prints the cluster's status, and 'blixard doctor' checks this host"),
+    (
+        "",
+        "system",
+        "for 'info', see 'blixard status'; for 'df', 'blixard storage list'; for 'prune', delete each with 'blixard \
+         delete VM', 'blixard volume delete NAME' or 'blixard image delete IMAGE'",
+    ),
     ("", "remote", "'blixard context add NAME NODES' saves another cluster"),
     ("", "ui web gui", "'blixard dashboard' prints a link to the dashboard"),
     ("", "umount unmount unshare", "end 'blixard share' with Ctrl-C; 'fusermount3 -u DIR' unmounts the tree"),
@@ -161,7 +172,11 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("restart", "-t --time -f --force", "run 'blixard stop VM --grace 10s', and then 'blixard start VM'"),
     ("kill", "-s --signal", "'blixard exec VM -- kill -HUP PID' signals a process in a guest"),
     ("delete", "-v", "--volumes deletes its volumes too"),
-    ("delete", "-p --purge", "leave it out: a VM and its disk are deleted at once; --volumes adds its volumes"),
+    (
+        "delete",
+        "-p --purge",
+        "leave it out: a deletion is final; --force also takes a running VM, and --volumes its volumes",
+    ),
     ("rm", ANY, "'rm' takes a path of the tree; 'blixard delete VM' deletes a VM, with --force even if it runs"),
     ("ls", ANY, "'ls' lists files of the tree; 'blixard list' lists the VMs"),
     ("status", ANY, "'blixard show VM' prints a VM's status"),

@@ -90,6 +90,10 @@ impl Wait {
             wait::conclude(client, vm, outcome).await?;
             return Ok("healthy");
         }
+        if vm.view().await?.state == VmState::Stopped {
+            let name = vm.name();
+            return Err(Failure::Vm(format!("VM {name} is stopped, and so not ready; --stopped waits for that state")));
+        }
         let status = wait::ready(client, vm, deadline).await?;
         wait::warn_of_pending_check(&status);
         // Docker's command of this name waits for the container's end.

@@ -76,8 +76,8 @@ pub enum Failure {
     #[error("{0}")]
     Tofu(String),
     #[error(
-        "top needs a terminal that can move the cursor; over SSH, use 'ssh -t'; in a script, use 'blixard status' or \
-         'blixard cat events'"
+        "top needs a terminal that can move the cursor; over SSH, use 'ssh -t'; in a script, use 'blixard status', \
+         'blixard cat vms/VM/stats' or 'blixard cat events'"
     )]
     NoTerminal,
     #[error(transparent)]

@@ -58,6 +58,7 @@ impl KindPath<'_> {
             ("vm", ["new"]) => "launch --help".to_owned(),
             ("job", ["new"]) => "run --help".to_owned(),
             ("vm", [vm, "snapshots", "list"]) => format!("snapshot list {vm}"),
+            ("vm", [vm, "ready"]) => format!("vm wait {vm}"),
             ("node", [node, "hostdevs"]) => format!("node hostdevs {node}"),
             (_, ["list"]) => format!("{noun} list"),
             (_, ["new"]) => format!("{noun} create --help"),

@@ -216,6 +216,19 @@ fn a_mount_that_was_never_used_does_not_lift_the_guard() {
 }
 
 #[test]
+fn deleting_a_mounted_volume_names_its_mount() {
+    let mut cluster = with_containers();
+    let vm = create(&mut cluster, "root", new_vm(Some("db"), with("image=a disk=8M")));
+    let size = VolumeChanges { bytes: Some(8 << 20), ..VolumeChanges::default() };
+    cluster
+        .submit_ok(user("root"), Command::VolumeNew { name: "v".into(), source: VolumeSource::Empty, changes: size });
+    cluster.submit_ok(user("root"), set(vm, changes("mount=v:/data")));
+    let volume = cluster.state.volumes.named("v").unwrap().id;
+    let verb = blixard::engine::state::VolumeVerb::Delete;
+    assert_refused(&mut cluster, Command::Volume { volume, verb, conditions: Default::default() }, "set mount-=v");
+}
+
+#[test]
 fn a_start_waits_for_its_predecessor_also_after_a_reboot() {
     let mut cluster = Cluster::new();
     let app = create(&mut cluster, "root", new_vm(Some("app"), with("after=db")));

@@ -69,7 +69,11 @@ pub(super) async fn download(client: &Cluster, source: &GuestPath, to: &Path, ex
             }
         }
     };
-    let (received, warning) = session.run_script(async { Ok(()) }, receive).await?;
+    let outcome = session.run_script(async { Ok(()) }, receive).await;
+    if outcome.is_err() && source.path.contains(['*', '?']) {
+        warn("patterns are not expanded in a guest; copy the directory with -r, or name each file");
+    }
+    let (received, warning) = outcome?;
     warning.iter().for_each(warn);
     target.commit(received.ok_or_else(malformed)?)
 }

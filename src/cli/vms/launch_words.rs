@@ -145,6 +145,9 @@ impl LaunchWords {
                 Some(("volume", mount)) if mount.contains(':') || is_directory(mount) => mounts.push(mount.to_owned()),
                 // Multipass's `--mount`.
                 Some(("mount", mount)) if is_directory(mount) => mounts.push(mount.to_owned()),
+                // Docker's `--restart`. A VM that a user has stopped is never restarted.
+                Some(("restart", "no")) => attrs.push("restart=never".to_owned()),
+                Some(("restart", "unless-stopped")) => attrs.push("restart=always".to_owned()),
                 _ => attrs.push(word),
             }
         }
@@ -264,6 +267,8 @@ mod tests {
         assert_eq!(outcome("-d --name c -p 81:80 -eA=1 redis"), "redis c: publish=81:80 env=A=1");
         assert_eq!(outcome("redis c -u ann -w /a -m 1g --vm"), "redis c: user=ann workdir=/a memory=1g");
         assert_eq!(outcome("redis c --volume a:/a -v b:/b:rw volume=c"), "redis c: volume=c mount=a:/a mount=b:/b");
+        assert_eq!(outcome("redis c --restart no"), "redis c: restart=never");
+        assert_eq!(outcome("redis c --restart unless-stopped"), "redis c: restart=always");
         assert_eq!(outcome("redis c -e A=1\nB=2"), "redis c: env=A:=1\nB=2");
         assert_eq!(outcome("redis c -e PATH"), format!("redis c: env=PATH={}", std::env::var("PATH").unwrap()));
         assert!(outcome("redis c -e NO_SUCH_VARIABLE").contains("it is not set here"));

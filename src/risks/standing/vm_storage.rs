@@ -97,7 +97,7 @@ fn overlap(one: &str, other: &str) -> bool {
 pub(super) fn detached_mount(_state: &State, vm: &Vm) -> Option<Warning> {
     let mount = vm.spec.service.mounts.iter().find(|mount| !vm.devices.has_serial(&mount.volume))?;
     let cause = format!("the volume of mount={mount} is not attached, so the service cannot start");
-    Some(Warning::new(cause, "set mount= again"))
+    Some(Warning::new(cause, "set mount= again, or remove the mount with mount-="))
 }
 
 pub(super) fn unsaved_kept_volume(state: &State, vm: &Vm) -> Option<Warning> {

@@ -1,6 +1,7 @@
 //! The verb `delete`.
 
 use super::sleep::check_wake;
+use super::verbs::STOP_OR_FORCE;
 use super::{VmTransition, check_unprotected};
 use crate::call::deferred::{check_no_deletion, defer, not_flushed, pending_deletion};
 use crate::operation::admit::check_not_read;
@@ -15,7 +16,7 @@ const FLUSH_GRACE_MS: u64 = 10_000;
 pub(super) fn delete(tx: &mut Transaction<'_>, vm: &mut VmDraft, with_volumes: bool) -> Result<VmTransition, Refusal> {
     check_unprotected(vm)?;
     if vm.power.is_asleep() {
-        return Err(Refusal::busy(format!("{} is busy: it is asleep; stop it first", vm.display_name())));
+        return Err(Refusal::busy(format!("{} is busy: it is asleep; {STOP_OR_FORCE}", vm.display_name())));
     }
     vm.check_not_in(OperationKind::MoveStorage)?;
     check_not_read(tx.state, vm, None)?;

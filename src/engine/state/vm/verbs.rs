@@ -5,6 +5,9 @@ use crate::{ActualState, DesiredState, EventKind, OperationKind, Power, RestartP
 use blixard_text::{Refusal, message};
 use std::sync::Arc;
 
+/// The remedy for a deletion of a VM that is not stopped.
+pub(super) const STOP_OR_FORCE: &str = "stop it first, or add --force (in ctl, force=yes)";
+
 impl VmDraft {
     pub(crate) fn start(&mut self) -> Result<VmTransition, Refusal> {
         self.check_not_failed_clone()?;
@@ -120,7 +123,7 @@ impl VmDraft {
                 Ok(VmTransition::Changed(EventKind::Deleting))
             }
             ActualState::Deleting => Ok(VmTransition::Unchanged),
-            actual => busy(format!("{} is busy: it is {actual}; stop it first", self.display_name())),
+            actual => busy(format!("{} is busy: it is {actual}; {STOP_OR_FORCE}", self.display_name())),
         }
     }
 

@@ -6,10 +6,10 @@ use super::settle::{remove_volume, store_volume};
 use crate::attr_table::syntax::Syntax;
 use crate::rules::{RULES_VOLUME_LIFECYCLE, RULES_VOLUMES};
 use crate::transaction::Transaction;
-use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS};
-use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, VmTransition, VolumeId};
+use crate::vm::spec::{BANDWIDTH, DISK_SIZE, IOPS, Mount};
+use crate::{AccessTarget, Conditions, EventKind, Permission, Reply, State, VmTransition, VolumeId};
 use blixard_text::attrs::quote;
-use blixard_text::{Refusal, message, size, yes_no};
+use blixard_text::{Message, Refusal, message, size, yes_no};
 use blixard_util::added;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -87,6 +87,7 @@ pub(crate) fn volume_verb(
         VolumeVerb::Delete => {
             volume.check_not_awaiting_node(tx.state)?;
             volume.check_unprotected()?;
+            check_not_mounted(tx.state, &volume)?;
             volume.check_detached()?;
             remove_volume(tx, &volume);
             record_in_snapshots(tx, &volume);
@@ -135,6 +136,15 @@ pub(crate) fn set(tx: &mut Transaction<'_>, old: &NamedVolume, changes: &VolumeC
     }
     store_volume(tx, volume, Some(EventKind::Set));
     Ok(Reply::Done)
+}
+
+/// Detaching alone would leave a container that cannot start, so its volume needs other advice.
+fn check_not_mounted(state: &State, volume: &NamedVolume) -> Result<(), Refusal> {
+    let Some(vm) = volume.vm.and_then(|id| state.vms.get(id)) else { return Ok(()) };
+    let is_this = |mount: &&Mount| state.volume_of_mount(vm, mount).is_some_and(|mounted| mounted.id == volume.id);
+    let Some(mount) = vm.spec.service.mounts.iter().find(is_this) else { return Ok(()) };
+    let unmount = Message::write(format!("vms/{}/ctl", vm.id), format!("set mount-={}", mount.volume));
+    Err(volume.busy(message!("vm ", vm.id, " mounts it; delete that VM, or detach it first, after ", unmount)))
 }
 
 impl NamedVolume {
