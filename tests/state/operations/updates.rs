@@ -401,7 +401,9 @@ fn play(cluster: &mut Cluster, step: &Step) {
 fn check_step(before: &State, after: &State) {
     let (old, new) = (before.vms.get(VmId(1)).unwrap(), after.vms.get(VmId(1)).unwrap());
     let was_reverted = old.operations.has(OperationKind::Revert);
-    if new.spec.image != old.spec.image && !was_reverted {
+    // A cancelled update takes back an image that has not run yet, so the data needs no snapshot.
+    let returns_to_last_image = old.boot.last_image() == Some(&new.spec.image);
+    if new.spec.image != old.spec.image && !was_reverted && !returns_to_last_image {
         let newest = new.volume.snapshots().iter().rfind(|one| one.name.starts_with("before-update")).unwrap();
         let has_written_the_data = newest.image() == Some(&new.spec.image);
         assert!(newest.phase == SnapshotPhase::Ready || has_written_the_data, "another image needs a snapshot");
@@ -417,6 +419,21 @@ fn check_step(before: &State, after: &State) {
     {
         assert_eq!((new.health(), &new.effective_spec().image), (Some(HealthState::Healthy), &update.image));
     }
+}
+
+#[test]
+fn a_cancelled_update_returns_to_the_image_that_ran_last() {
+    let mut cluster = serving("check=tcp:80 restart=always");
+    // The host reboots before the service of `b` has run, and the rollback's snapshot fails.
+    let first = [Step::Update("b", true), Step::Agent, Step::Agent, Step::Agent, Step::Up("boot-2"), Step::Agent];
+    let second = [Step::JobFails, Step::Agent, Step::Update("a", false), Step::Agent, Step::Cancel];
+    for step in first.into_iter().chain(second) {
+        let before = cluster.state.clone();
+        play(&mut cluster, &step);
+        check_step(&before, &cluster.state);
+    }
+    let vm = cluster.expect_vm(1);
+    assert_eq!((&*vm.spec.image, vm.boot.last_image()), ("a", Some("a")));
 }
 
 proptest! {
