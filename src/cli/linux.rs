@@ -110,7 +110,7 @@ fn mount_at(at: &ConnectArgs, operands: &[String]) -> Result<(), String> {
 /// As in Multipass's `mount ./project dev:/project`. Neither could be a node and its mount point.
 fn is_meant_as_share(source: &str, target: &str) -> bool {
     if source.parse::<NodeList>().is_err() {
-        return source.starts_with(['.', '/']);
+        return source.starts_with('.') || Path::new(source).is_dir();
     }
     // A directory's name may be a valid host name too.
     Path::new(source).is_dir() && !Path::new(target).is_dir()

@@ -67,7 +67,14 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("rollback", ANY, "'rollback' undoes an update; 'blixard snapshot revert VM SNAPSHOT' goes back to a snapshot"),
     ("up", "-d --detach", "leave it out: the VMs keep running after the command"),
     ("", "snapshots listsnapshot", "'blixard snapshot list VM' lists a VM's snapshots"),
-    ("", "commit template", "'blixard image import NAME from=VM/SNAPSHOT' makes an image of a snapshot"),
+    ("", "template package", "'blixard image import NAME from=VM/SNAPSHOT' makes an image of a snapshot"),
+    (
+        "",
+        "commit",
+        "'blixard clone VM NAME' copies a container with its changes, and 'blixard image build NAME DIR' makes an \
+         image from a Dockerfile",
+    ),
+    ("update", ANY, "'update' takes a newer image; 'blixard set VM memory=2G restart=always' changes settings"),
     ("", "save vzdump", "'blixard backup create VM DIR' saves a VM, and 'blixard backup restore DIR' restores it"),
     ("", "attach", "'blixard console VM' attaches the terminal, and 'blixard vm attach VM VOLUME' a volume"),
     ("", "enter terminal", "'blixard shell VM' opens a shell, and 'blixard console VM' the serial console"),
@@ -114,7 +121,6 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "start-at-login autostart", "a VM that runs starts again with its host"),
     ("", "validate", "'blixard diff FILE' checks a spec file, and shows what it would change"),
     ("", "box", "a box is called an image: see 'blixard image list'"),
-    ("", "package", "'blixard image import NAME from=VM/SNAPSHOT' makes an image of a snapshot"),
     (
         "",
         "provision",

@@ -97,7 +97,7 @@ impl Wait {
         let status = wait::ready(client, vm, deadline).await?;
         wait::warn_of_pending_check(&status);
         // Docker's command of this name waits for the container's end.
-        if status.container {
+        if status.container && !self.takes_only_vms {
             print_error(format!("note: {} still runs; --stopped waits for its end", status.label()));
         }
         Ok("ready")

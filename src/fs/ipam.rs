@@ -341,8 +341,9 @@ fn outside_range(network: IpNetwork, text: &str) -> Result<Vec<(IpAddr, IpAddr)>
 pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let known = [&["name", "network", "gateway", "reserved", "range"], SETTINGS].concat();
     let attributes = Attributes::new(attrs, &known, "a new pool")?;
-    let missing = |key: &str| {
-        Refusal::invalid(message!("invalid pool: {key}= is missing; see ", Message::read("ipam/new"), " for its usage"))
+    let missing = |key: &str, example: &str| {
+        let usage = Message::read("ipam/new");
+        Refusal::invalid(message!("invalid pool: {key}= is missing, as in {key}={example}; see ", usage, " for more"))
     };
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let parse_network = |text: &str| {
@@ -350,8 +351,9 @@ pub(super) fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode
             Refusal::invalid(format!("invalid network '{}': expected a network such as 10.43.0.0/16", shown(text)))
         })
     };
-    let name = attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name"))?;
-    let network: IpNetwork = attributes.parsed("network", parse_network)?.ok_or_else(|| missing("network"))?;
+    let name = attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name", "back"))?;
+    let network: IpNetwork =
+        attributes.parsed("network", parse_network)?.ok_or_else(|| missing("network", "10.43.0.0/16"))?;
     let gateway = attributes.parsed("gateway", parse_address)?;
     let listed: Option<Vec<_>> = attributes.parsed("reserved", |text| text.split(',').map(parse_range).collect())?;
     let outside = attributes.parsed("range", |text| outside_range(network, text))?;

@@ -47,7 +47,7 @@ async fn every_field_of_a_verb_has_help_and_a_control() {
         }
     }
     let snapshot = schema["verbs"]["vms"].as_array().unwrap().iter().find(|verb| verb["name"] == "snapshot").unwrap();
-    assert_eq!(names(&snapshot["fields"]), ["name", "memory"]);
+    assert_eq!(names(&snapshot["fields"]), ["name", "memory", "note"]);
     assert_eq!(snapshot["fields"][1]["keywords"], serde_json::json!(["yes", "no"]));
 }
 

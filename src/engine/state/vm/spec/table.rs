@@ -208,7 +208,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     row(
         "snapshot-every",
         settable!(snapshot_every_ms, Optional(Interval(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS))))),
-        "the interval between scheduled snapshots while it runs: at least 1m, hourly, daily, weekly, or 0 for none",
+        "the interval between scheduled snapshots while it runs: at least 1m, or 0 for none; also hourly, daily or weekly",
     )
     .since(RULES_SNAPSHOTS)
     .default_text("0")
