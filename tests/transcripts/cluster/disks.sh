@@ -25,6 +25,7 @@ hot: hot three
 $ blixard backup db $SCRATCH/backups >/dev/null; cat vms/db/wait
 running
 $ ctl db 'revert name=one'; ctl db start; stamps db
+blixard: warning: this also reverts the volumes cold, hot...
 : one
 cold: cold one
 hot: hot one
@@ -42,6 +43,8 @@ $ ctl db 'migrate node=alpha'; stamps db
 : four
 hot: hot four
 $ ctl db 'revert name=one'; ctl db start; guest db true; ctl db 'attach volume=cold'; stamps db
+blixard: warning: this also reverts the volume hot...
+blixard: warning: this neither reverts nor attaches the volume cold...
 : one
 cold: cold four
 hot: hot one
