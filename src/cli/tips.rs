@@ -46,7 +46,13 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("", "config configure modify", SET),
     ("", "upgrade", "'blixard update VM' gives a container the newest version of its image"),
     ("", "resize", "'blixard set VM disk=+5G' grows a disk, and 'blixard set VM memory=2G' changes the memory"),
-    ("", "tag label", "'blixard set VM tags+=TAG' tags a VM"),
+    ("", "label", "'blixard set VM tags+=TAG' tags a VM"),
+    (
+        "",
+        "tag",
+        "an image has one name, so import it again under another, as in 'blixard image import NAME FILE'; 'blixard \
+         set VM tags+=TAG' tags a VM",
+    ),
     ("", "shutdown halt poweroff", "'blixard stop VM' shuts a VM down, and 'blixard kill VM' stops it at once"),
     ("", "reboot reset reload", "'blixard restart VM' restarts a VM"),
     ("", "unpause wake", "'blixard resume VM' lets a VM run again"),
