@@ -11,11 +11,9 @@ ready
 squashfs-root/linked
 $ mkdir bomb; cd bomb; tar -C ../raw -c zeros | zstd >layer; echo '[{"Config": "config", "Layers": ["layer"]}]' >manifest.json
 $ printf '{"os": "linux", "architecture": "amd64", "rootfs": {"diff_ids": ["sha256:%064d"]}}' 0 >config; tar -c . | same -
-blixard: warning: every operator can boot 'other'...
 blixard: ...compression bomb
 [exit 1]
 $ tar -cf layer config; tar -c . | same -; cd ..
-blixard: warning: every operator can boot 'other'...
 blixard: ...sha256:0000...does not match that digest
 [exit 1 0]
 $ echo damage | dd of=$(find registry -name data -size +500k) seek=9 conv=notrunc status=none; same $app:app

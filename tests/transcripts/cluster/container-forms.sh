@@ -38,3 +38,6 @@ blixard: ...not for linux/amd64, but for: linux/arm64
 blixard: ...member=: app, arm
 blixard: ...no permission...
 [exit 1 1 1 1 1]
+
+# The next transcript expects a cluster without operators, in which an upload has no warning.
+$ blixard rm users/ann
