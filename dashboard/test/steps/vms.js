@@ -175,7 +175,15 @@ export async function publishedPortIsALink(page) {
   const addresses = page.waitForResponse("**/nodes/json");
   await openTab(page, "Network");
   await (await addresses).finished();
-  await page.locator("a[href='http://vm-1.localhost:18081/']").waitFor();
+  const link = page.locator("a[href='http://vm-1.localhost:18081/']");
+  await link.waitFor();
+
+  blixard("user", "create", "stranger", "role=operator");
+  blixard("set", "web", "owner=stranger");
+  await link.waitFor({ state: "detached" });
+  await see(page, "code.rule", "18081:80");
+  blixard("set", "web", "owner=root");
+  blixard("user", "delete", "stranger");
 }
 
 /** @param {Page} page */

@@ -1,7 +1,7 @@
 // A VM's published ports, as links where the browser can open them.
 
 import { nodeAddresses } from "../../live/cluster.js";
-import { clusterStatus } from "../../live/connection.js";
+import { clusterStatus, me } from "../../live/connection.js";
 import { useStore } from "../../live/store.js";
 import { el } from "../../ui/element.js";
 import { webLink } from "../../ui/layout.js";
@@ -16,6 +16,8 @@ export const publishedPorts = (vm) =>
 function Port({ rule, vm }) {
   const nodeAddress = useStore(nodeAddresses).data?.get(vm.node);
   const isOwnNode = useStore(clusterStatus).node === vm.node;
-  const url = vm.node && portUrl(rule, vm.id, { page: location, isOwnNode, nodeAddress });
+  // A guest's page can redirect to its port on the dashboard's host name, where it would get the login's cookie.
+  const isOwnVm = useStore(me).user === vm.owner;
+  const url = isOwnVm && vm.node && portUrl(rule, vm.id, { page: location, isOwnNode, nodeAddress });
   return el("span", url ? webLink(url, rule) : rule);
 }
