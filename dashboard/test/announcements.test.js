@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { announce, announcements, announceReply, spendReadingTime } from "../public/ui/announcements.js";
+import {
+  announce, announceFailureOfForm, announcements, announceReply, spendReadingTime,
+} from "../public/ui/announcements.js";
 
 /** @param {number} seconds */
 function titlesAfter(seconds) {
@@ -25,4 +27,11 @@ test("a failure stays until its task has another outcome", () => {
   announce("Start: b", ["no room"], true);
   announceReply("Start: a", { isDone: true, warnings: [] });
   assert.deepEqual(titlesAfter(3600), ["Start: b"]);
+});
+
+test("the failure of a form outlasts other tasks with its title", () => {
+  announcements.set([]);
+  announceFailureOfForm("Stop 2 VMs", ["a: its node is lost"]);
+  announceReply("Stop 2 VMs", { isDone: true, warnings: [] });
+  assert.deepEqual(titlesAfter(3600), ["Stop 2 VMs"]);
 });

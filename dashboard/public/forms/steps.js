@@ -3,7 +3,7 @@
 import { dismissAfterRestart } from "../live/pending-restart.js";
 import { call, commit } from "../tree/call.js";
 import { messageOf } from "../tree/client.js";
-import { announce, announceReply } from "../ui/announcements.js";
+import { announceFailureOfForm, announceReply } from "../ui/announcements.js";
 import { navigate } from "../ui/layout.js";
 import { useRef, useState } from "../vendor/hooks.js";
 
@@ -59,7 +59,7 @@ export function useSteps(title, isOpen) {
       }
       const lines = [reason, ...[...done.current].map((shell) => `Already done: ${shell}`)];
       if (isOpen()) setState({ errors: lines });
-      else announce(title, lines, true);
+      else announceFailureOfForm(title, lines);
       return false;
     } finally {
       removeEventListener("beforeunload", askBeforeLeaving);

@@ -14,6 +14,7 @@ const SHOWN_MAX = 3;
  * @property {string} [outcome] follows the title
  * @property {string[]} details
  * @property {boolean} [isFailure]
+ * @property {boolean} [isReplaceable] by the next announcement with its title
  * @property {number} time
  * @property {number} remainingMs how much longer it must be in view
  */
@@ -31,13 +32,21 @@ function add(content) {
   const readingMs = READING_MS_MIN + READING_MS_PER_CHARACTER * content.details.join("").length;
   // The user may have left long before the work failed, and nothing else on the page may show that.
   const added = { ...content, time: Date.now(), remainingMs: content.isFailure ? Infinity : readingMs };
-  const others = announcements.value.filter(({ isFailure, title }) => !isFailure || title !== added.title);
+  const others = announcements.value.filter(({ isReplaceable, title }) => !isReplaceable || title !== added.title);
   announcements.set([...others, added]);
   return added;
 }
 
 /** Replaces an earlier failure of the same task. @param {string} title @param {string[]} details */
-export const announce = (title, details = [], isFailure = false) => add({ title, details, isFailure });
+export const announce = (title, details = [], isFailure = false) =>
+  add({ title, details, isFailure, isReplaceable: isFailure });
+
+/**
+ * Nothing replaces this failure, because a form's title, such as "New VM", may stand for several tasks.
+ * @param {string} title
+ * @param {string[]} details
+ */
+export const announceFailureOfForm = (title, details) => add({ title, details, isFailure: true });
 
 /** @param {string} title @param {Reply} reply */
 export const announceReply = (title, { isDone, warnings }) =>
