@@ -32,8 +32,10 @@ export function Logs({ object, vm }) {
   const isVisible = useStore(isTabVisible);
   const hasConsole = STATES_WITH_CONSOLE.includes(vm.state);
   const follows = wantsToFollow && hasConsole;
+  // After a very short run, the state goes from starting to failed or stopped, and the log has grown.
+  const phase = hasConsole ? "running" : vm.state;
   useEffect(() => (hasConnection && isVisible ? readLog(object, follows, setLog) : undefined),
-    [object, follows, hasConsole, vm.generation, vm.node, hasConnection, isVisible, refreshes]);
+    [object, follows, phase, vm.generation, vm.node, hasConnection, isVisible, refreshes]);
 
   const controls = el(".row.log-controls",
     el("input", {
