@@ -131,8 +131,10 @@ test("a list loses the spaces around its commas, and a text keeps them", () => {
   assert.deepEqual(sent, [["tags", "dev,ci,x"], ["note", "a, b"]]);
 });
 
-test("a line of spaces is not sent", () => {
+test("a line of spaces is sent only if it is required", () => {
   assert.deepEqual(assignmentsOf([{ name: "note", help: "", control: "line" }], { note: " " }, {}), []);
+  const sent = assignmentsOf([{ name: "url", help: "", control: "line", required: true }], { url: " " }, {});
+  assert.deepEqual(sent, [["url", ""]]);
 });
 
 test("a final Enter adds no argument, and a saved empty one stays", () => {

@@ -10,11 +10,12 @@
 export function assignmentsOf(fields, values, { current = {}, resets = {} }) {
   /** @type {Assignment[]} */
   const assignments = [];
-  for (const { name, control, form } of fields) {
+  for (const { name, control, form, required } of fields) {
     if (values[name] === current[name]) continue;
     // A final Enter ends the last argument. It does not begin an empty one.
     const typed = form === "WORDS" ? values[name]?.replace(/\n$/, "") : values[name];
-    const isBlank = control === "line" && !typed?.trim();
+    // The browser accepts spaces in a required field. The node must see them, in order to refuse them.
+    const isBlank = control === "line" && !required && !typed?.trim();
     const text = (!isBlank && typed) || (current[name] ? resets[name] : undefined);
     if (text === undefined || text === current[name]) continue;
     for (const value of split(control, hasCommas(form) ? text.replace(/\s*,\s*/g, ",") : text)) {
