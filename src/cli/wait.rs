@@ -81,13 +81,7 @@ impl Wait {
         }
         if self.healthy {
             let outcome = wait::with_phase(vm, deadline.run(vm.healthy())).await;
-            if let Some(Err(Error::NotReady(status))) = &outcome
-                && status.state == VmState::Running
-                && status.health.is_none()
-            {
-                return Err(Failure::Vm(format!("VM {} has no check to wait for; set check= first", vm.name())));
-            }
-            wait::conclude(client, vm, outcome).await?;
+            wait::conclude_health(client, vm, outcome).await?;
             return Ok("healthy");
         }
         if vm.view().await?.state == VmState::Stopped {
@@ -106,6 +100,11 @@ impl Wait {
 
 /// A VM that has failed, or has never started, has not done its work.
 async fn until_stopped(vm: &Vm) -> Result<view::Vm, Error> {
-    let status = vm.until(|vm| matches!(vm.state, VmState::Defined | VmState::Stopped | VmState::Failed)).await?;
+    let status = vm.until(has_ended).await?;
     if status.state == VmState::Stopped { Ok(status) } else { Err(Error::NotReady(Box::new(status))) }
+}
+
+fn has_ended(vm: &view::Vm) -> bool {
+    // An update stops the VM for a moment, and may start the old version after the new one has failed.
+    vm.update.is_none() && matches!(vm.state, VmState::Defined | VmState::Stopped | VmState::Failed)
 }

@@ -122,15 +122,11 @@ pub(super) async fn run(client: &Cluster, line: &str, targets: &Targets, goal: G
     for vm in &vms {
         let Some((outcome, warnings)) = wait::with_phase(vm, results.next()).await else { break };
         warnings.iter().for_each(warn_once);
-        if let Some(Err(Error::NotReady(status))) = &outcome
-            && goal == Goal::Healthy
-            && status.health.is_none()
-        {
-            let name = vm.name();
-            fail(Failure::Vm(format!("VM {name} has no check to wait for; use --ready, or set check=")));
-            continue;
-        }
-        match wait::conclude(client, vm, outcome).await {
+        let concluded = match goal {
+            Goal::Healthy => wait::conclude_health(client, vm, outcome).await,
+            _ => wait::conclude(client, vm, outcome).await,
+        };
+        match concluded {
             Ok(status) => report(vm, &status, goal)?,
             Err(failure) => fail(failure),
         }

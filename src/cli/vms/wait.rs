@@ -100,6 +100,21 @@ pub(crate) async fn conclude<T>(client: &Cluster, vm: &Vm, outcome: Option<Resul
     Err(Failure::Vm(message))
 }
 
+/// Like [`conclude`], after a wait for the VM's checks.
+pub(crate) async fn conclude_health(
+    client: &Cluster,
+    vm: &Vm,
+    outcome: Option<Result<view::Vm, Error>>,
+) -> Result<view::Vm, Failure> {
+    if let Some(Err(Error::NotReady(status))) = &outcome
+        && status.state == VmState::Running
+        && status.health.is_none()
+    {
+        return Err(Failure::Vm(format!("VM {} has no check to wait for; set check=, or omit --healthy", vm.name())));
+    }
+    conclude(client, vm, outcome).await
+}
+
 /// The reason in the VM's file `health`, to follow a message.
 async fn check_failure(client: &Cluster, vm: u64) -> Option<String> {
     let health = client.read(&format!("vms/{vm}/health")).await.ok()?;

@@ -12,6 +12,7 @@ $ image two "$files; echo 2 >version" "$config"; show() { guest $1 'echo $(cat /
 $ blixard export >$SCRATCH/spec; blixard diff $SCRATCH/spec; sed -i s/image=one/image=two/ $SCRATCH/spec; blixard diff $SCRATCH/spec | sed -n 's/^# //p'
 vm db leaves its changes outside volumes behind; image=one returns to them
 vm db needs a restart for image=two
+$ blixard wait db --stopped >$SCRATCH/ended 2>&1 & waiter=$!; disown
 $ blixard set db image=two; blixard update db; blixard update db; value vms/db/snapshots/before-update-1 image; show db; guest db 'echo new >/change'; blixard migrate db >/dev/null; show db
 blixard: warning: db needs a restart for image=two
 blixard: warning: db has no check=, ...
@@ -20,3 +21,6 @@ db unchanged
 one
 2 row sesame-4711 1
 2 row new sesame-4711 1
+
+# Neither the update nor the migration was the VM's end.
+$ cat $SCRATCH/ended; kill $waiter
