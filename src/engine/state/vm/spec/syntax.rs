@@ -269,48 +269,33 @@ impl Syntax<Vec<PortForward>> for PortForwards {
     }
 }
 
-/// A duration that a plain `0` turns off.
-pub(super) struct ZeroIsOff(pub(super) Duration);
+/// A duration, or a word that stands for one.
+pub(super) struct DurationOrWord(pub(super) Duration, pub(super) &'static [(&'static str, &'static str)]);
 
-impl Syntax<u64> for ZeroIsOff {
+/// A plain `0`, which has no unit, turns the attribute off.
+pub(super) const ZERO_IS_OFF: &[(&str, &str)] = &[("0", "0s")];
+pub(super) const INTERVALS: &[(&str, &str)] = &[
+    ("0", "0s"),
+    ("never", "0s"),
+    ("off", "0s"),
+    ("hourly", "1h"),
+    ("@hourly", "1h"),
+    ("daily", "1d"),
+    ("@daily", "1d"),
+    ("weekly", "7d"),
+    ("@weekly", "7d"),
+];
+
+impl Syntax<u64> for DurationOrWord {
     fn form(&self) -> Form {
         self.0.form()
     }
 
     fn parse(&self, word: Word<'_>) -> Result<u64, Refusal> {
-        if word.text == "0" { Ok(0) } else { self.0.parse(word) }
-    }
-
-    fn check(&self, name: &str, ms: &u64) -> Result<(), Refusal> {
-        self.0.check(name, ms)
-    }
-
-    fn print(&self, ms: &u64, line: &mut Printer<'_>) -> fmt::Result {
-        self.0.print(ms, line)
-    }
-
-    fn json(&self, ms: &u64) -> Value {
-        self.0.json(ms)
-    }
-}
-
-/// An interval that may also be a word, such as `daily`.
-pub(super) struct Interval(pub(super) ZeroIsOff);
-
-impl Syntax<u64> for Interval {
-    fn form(&self) -> Form {
-        self.0.form()
-    }
-
-    fn parse(&self, word: Word<'_>) -> Result<u64, Refusal> {
-        let text = match word.text {
-            "hourly" | "@hourly" => "1h",
-            "daily" | "@daily" => "1d",
-            "weekly" | "@weekly" => "7d",
-            "never" | "off" => "0",
-            duration => duration,
-        };
-        self.0.parse(Word { text, ..word })
+        match self.1.iter().find(|(name, _)| *name == word.text) {
+            Some((_, text)) => self.0.parse(Word { text, ..word }),
+            None => self.0.parse(word),
+        }
     }
 
     fn check(&self, name: &str, ms: &u64) -> Result<(), Refusal> {

@@ -4,8 +4,8 @@ use super::file::FILES_MAX;
 use super::service::AFTER_MAX;
 use super::serving::{Hosts, IDLE_MS, Origins, Ports};
 use super::syntax::{
-    CpuModel, HardwareVersion, HealthChecks, HostHeader, Interval, MacAddress, NameList, Note, PortForwards, SshKeys,
-    Uuid, ZeroIsOff,
+    CpuModel, DurationOrWord, HardwareVersion, HealthChecks, HostHeader, INTERVALS, MacAddress, NameList, Note,
+    PortForwards, SshKeys, Uuid, ZERO_IS_OFF,
 };
 use super::{
     BANDWIDTH, CHECK_EVERY_MS, CHECK_GRACE_MS, CHECK_ROUNDS, CHECK_TIMEOUT_MS, CPUS, DISK_SIZE, GRACE_MS, HaPolicy,
@@ -207,7 +207,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
     .dropped_by(TRIALS),
     row(
         "snapshot-every",
-        settable!(snapshot_every_ms, Optional(Interval(ZeroIsOff(Duration(SNAPSHOT_EVERY_MS))))),
+        settable!(snapshot_every_ms, Optional(DurationOrWord(Duration(SNAPSHOT_EVERY_MS), INTERVALS))),
         "the interval between scheduled snapshots while it runs: at least 1m, or 0 for none; also hourly, daily or weekly",
     )
     .since(RULES_SNAPSHOTS)
@@ -326,7 +326,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .binds_children(),
     row(
         "expires",
-        settable!(expires_ms, Optional(ZeroIsOff(Duration(super::EXPIRES_MS)))),
+        settable!(expires_ms, Optional(DurationOrWord(Duration(super::EXPIRES_MS), ZERO_IS_OFF))),
         "delete it and its disk this long from now, or with 0 never",
     )
     .since(RULES_VOLUMES)
@@ -411,7 +411,7 @@ pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
         .dropped_by(COPIES),
     row(
         "idle",
-        settable!(serving.idle_ms, Optional(ZeroIsOff(Duration(IDLE_MS)))),
+        settable!(serving.idle_ms, Optional(DurationOrWord(Duration(IDLE_MS), ZERO_IS_OFF))),
         "sleep after this long without use: at least 10s, or 0 for never",
     )
     .since(RULES_VOLUME_LIFECYCLE)
