@@ -30,7 +30,7 @@ pub enum SnapshotCommand {
         #[arg(long)]
         memory: bool,
         /// A description of up to 200 characters, which every user can read; also note=TEXT
-        #[arg(long, value_name = "TEXT", alias = "comment", alias = "description")]
+        #[arg(long, value_name = "TEXT", alias = "comment", alias = "description", allow_hyphen_values = true)]
         note: Option<String>,
         /// Print the snapshot as a JSON object
         #[arg(long)]
