@@ -100,6 +100,7 @@ pub(super) fn parse(mut words: Vec<OsString>) -> Result<ArgMatches, clap::Error>
             ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand if path.is_empty() => {
                 return help::summary(false);
             }
+            ErrorKind::ValueValidation => return Err(tips::add_for_attribute(error, command, &path)),
             ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {}
             _ => return Err(error),
         }

@@ -5,7 +5,7 @@ use super::{image_name, tiny};
 use blixard_client::Cluster;
 use blixard_client::view::{Image, ImageState};
 use blixard_command::failure::{Failure, at, explained};
-use blixard_command::output::{is_interactive, print, print_error};
+use blixard_command::output::{is_interactive, print, print_error, warn};
 use blixard_command::text::quote_attribute;
 use blixard_command::write::{self, Write};
 use blixard_ninep::client::ClientFile;
@@ -95,7 +95,9 @@ struct Input {
 pub(super) async fn run(client: &Cluster, command: &ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::Import(import) if import.is_tiny() => tiny::import(client).await,
-        ImageCommand::Import(import) if import.starts_with_source(client).await? => import.named()?.run(client).await,
+        ImageCommand::Import(import) if import.starts_with_source(client).await? => {
+            import.named(client).await?.run(client).await
+        }
         ImageCommand::Import(import) => import.run(client).await,
         ImageCommand::Build(_) => Err(Failure::InvalidArguments("'image build' is no step of another command")),
         ImageCommand::Prune { names } => prune(client, names).await,
@@ -229,7 +231,7 @@ impl Import {
     }
 
     /// Moves the source to its place after a name: that of `--name`, or else one that is derived from the source.
-    fn named(&self) -> Result<Import, Failure> {
+    async fn named(&self, client: &Cluster) -> Result<Import, Failure> {
         let given = self.words.iter().find_map(|word| word.strip_prefix("name="));
         let name = given.map_or_else(|| image_name::of_source(&self.name), str::to_owned);
         if given.is_none() {
@@ -239,6 +241,14 @@ impl Import {
                 ));
             }
             print_error(format_args!("the image's name is '{name}'"));
+            // The file of a new version often has another name than the image.
+            if self.is_update() && client.find::<Image>(&directory(&name)?).await?.is_none() {
+                warn(format!(
+                    "there is no image '{name}' to update, so this creates it; 'blixard image import --update NAME \
+                     {}' updates the image NAME",
+                    shown(&self.name)
+                ));
+            }
         }
         let attrs = self.words.iter().filter(|word| !word.starts_with("name="));
         Ok(Import { name, words: std::iter::once(&self.name).chain(attrs).cloned().collect(), ..self.clone() })
@@ -335,7 +345,7 @@ impl Import {
         let image: Image = client.view(&format!("images/{}", self.name)).await.unwrap_or_default();
         if image.format.as_deref() == Some("raw") {
             let (name, size) = (&self.name, image.virtual_size.unwrap_or(image.size));
-            blixard_command::output::warn(format!(
+            warn(format!(
                 "a raw disk from a pipe looks complete even if its sender has failed; check that '{name}' should have \
                  {size} bytes, or give sha256="
             ));

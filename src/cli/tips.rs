@@ -14,7 +14,8 @@ const ANY: &str = "*";
 const LAUNCH: &str = "'blixard launch IMAGE NAME' creates and starts a VM; 'blixard vm create NAME image=IMAGE' only \
                       creates it, and 'blixard volume create NAME size=10G' is the same for another kind";
 const IMPORT: &str = "'blixard image import docker://IMAGE' imports a container image, 'blixard image import \
-                      debian-12' a cloud image, and 'blixard image import FILE' a disk; --update gets a new version";
+                      debian-12' a cloud image, and 'blixard image import NAME FILE' a disk or the output of \
+                      'docker save'; --update gets a new version";
 const SET: &str = "'blixard set VM cpus=2 memory=2G' changes a VM, and 'blixard show VM' prints its settings";
 const DOCKER_IN_VM: &str = "run Docker in a VM for this; 'blixard image import FILE' takes the output of 'docker \
                             save', and 'blixard up FILE' runs several VMs from a spec file";
@@ -147,9 +148,15 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("launch", ANY, "a container's own arguments go after '--', as in 'blixard launch redis cache -- --port 7000'"),
     (
         "run",
-        "-d --detach -p --publish -v --volume --mount --name --restart",
+        "-d --detach -p --publish --name --restart",
         "'run' submits a job. For a service, 'blixard launch' takes Docker's flags, as in 'blixard launch -d --name \
          web -p 8080:80 nginx'",
+    ),
+    (
+        "run",
+        "-v --volume --mount",
+        "'run' submits a job, which has no volumes. 'blixard launch IMAGE NAME -v VOLUME:/PATH' starts a VM with one, \
+         and 'blixard cpu --image IMAGE -- COMMAND' runs a command once, on the files of this directory",
     ),
     ("run", "--rm -t --tty --interactive", RUN_ONCE),
     (
@@ -275,6 +282,25 @@ pub(super) fn add_general(mut error: Error, command: &Command, path: &[&str], wo
     error
 }
 
+/// Improves the error about an operand such as `image=web`, for a command that takes no attributes.
+pub(super) fn add_for_attribute(error: Error, command: &Command, path: &[&str]) -> Error {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let (argument, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
+    let Some((name, _)) = value.split_once('=') else { return error };
+    // A flag's value is no attribute, whatever it looks like.
+    if argument.starts_with('-') {
+        return error;
+    }
+    let tip = if command.get_arguments().any(|arg| arg.get_long() == Some(name)) {
+        format!("write it as the flag --{name}")
+    } else if let Some(tip) = find(path, ANY) {
+        tip.to_owned()
+    } else {
+        return error;
+    };
+    replace(error, &tip)
+}
+
 /// Replaces clap's guesses, which also offer distant words, such as `rename` for `recover`.
 fn keep_close_suggestion(error: &mut Error, command: &Command, word: &str) {
     error.remove(ContextKind::SuggestedArg);
@@ -338,6 +364,9 @@ mod tests {
     #[test]
     fn other_words_get_a_general_tip() {
         assert!(error("drain alpha").contains("did you mean 'blixard node drain'?"));
+        assert!(error("update web image=two").contains("write it as the flag --image"));
+        assert!(!error("update web --timeout image=two").contains("tip"));
+        assert!(error("update web memory=2G").contains("'blixard set VM memory=2G"));
         assert!(error("volume show data -o json").contains("--json prints JSON"));
         assert!(error("vm stop -f web").contains("'blixard kill VM'"));
         assert!(error("run -it alpine sh").contains("'blixard cpu --image IMAGE'"));

@@ -53,9 +53,19 @@ pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
         let known_length = known.chars().count();
         let distance_max = if known_length < 8 { 1 } else { 2 };
         let near = known_length.abs_diff(length) <= distance_max && (known_length > 3 || is_short_typo(word, known));
-        near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
+        if !near || differs_only_in_initial(word, known) {
+            return None;
+        }
+        Some(strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
     };
     known.iter().filter_map(|known| Some((distance(known)?, *known))).min_by_key(|(d, _)| *d).map(|(_, known)| known)
+}
+
+/// Such words are more likely unrelated than mistyped, as `mount` and `count` are.
+fn differs_only_in_initial(word: &str, known: &str) -> bool {
+    let (mut word, mut known) = (word.chars(), known.chars());
+    let (Some(initial), Some(known_initial)) = (word.next(), known.next()) else { return false };
+    !initial.eq_ignore_ascii_case(&known_initial) && word.eq(known)
 }
 
 /// Whether `word` may be a typo of a very short word. With another first letter or a replaced letter, it is more likely
@@ -125,6 +135,8 @@ mod tests {
     fn a_different_word_gets_no_suggestion() {
         assert_eq!(nearest("rename", &["resume", "restart"]), None);
         assert_eq!(nearest("uncordon", &["cordon"]), None);
+        assert_eq!(nearest("mount", &["count"]), None);
+        assert_eq!(nearest("Count", &["count"]), Some("count"));
         for zone in ["PST", "CST", "EDT"] {
             assert_eq!(nearest(zone, &["CET", "EET", "EST", "MST"]), None, "{zone}");
         }

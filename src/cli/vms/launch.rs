@@ -56,8 +56,8 @@ impl Launch {
         }
         if self.no_wait || self.words.detach {
             return Err(Failure::InvalidArguments(
-                "this command serves the directory of -v, so it must keep running; leave out -d and --no-wait, or \
-                 end the line with &",
+                "this command serves the directory of -v, so it must keep running; leave out -d and --no-wait. Then \
+                 & at the end of the line runs it in the background",
             ));
         }
         self.words.resolve().map(Some)

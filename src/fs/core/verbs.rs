@@ -215,6 +215,8 @@ fn unknown_attribute(key: &str, known: &[&str], context: &str) -> Refusal {
     let is_for_vm = known.contains(&"ssh-key");
     let advice = if is_for_vm && let Some(advice) = vm_attribute_advice(key, context) {
         advice.to_owned()
+    } else if context == "a new job" && matches!(key, "mount" | "volume") {
+        "a job has no volumes; launch a VM with mount=VOLUME:/PATH, and run the job there with vm=VM".to_owned()
     } else if let Some(nearest) = blixard_text::nearest_attribute(key, known) {
         format!("did you mean '{nearest}'?")
     } else if known.len() <= LISTED_MAX {

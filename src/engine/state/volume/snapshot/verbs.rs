@@ -218,7 +218,8 @@ impl Vm {
         }
         if self.spec.is_diskless() {
             let vm = self.display_name();
-            return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; set disk= first")));
+            let remedy = "set disk=SIZE while it is stopped, and then start it";
+            return Err(Refusal::invalid(format!("invalid request: {vm} has no disk; {remedy}")));
         }
         self.check_not_failed_clone()
     }
