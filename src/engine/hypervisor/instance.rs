@@ -83,7 +83,8 @@ pub trait Instance: Power + GuestLink + Migratable + 'static {
     async fn set_link(&self, _up: bool) -> Result<(), HypervisorError> {
         Ok(())
     }
-    /// Like [`Instance::set_link`], for all cards that have a tap.
+    /// Like [`Instance::set_link`], for all cards that have a tap. A loaded guest that is disconnected before it
+    /// resumes is not announced to the network.
     async fn set_tap_links(&self, _up: bool) -> Result<(), HypervisorError> {
         Ok(())
     }

@@ -5,9 +5,19 @@ $ stamp dev one; start_counter dev; count dev; ctl dev 'snapshot name=warm memor
 1
 
 # A fork maps the template, instead of loading all memory.
-$ blixard fork dev/warm name=copy expire-volumes=yes >/dev/null; shares_memory copy; ctl copy 'remove-nic name=back'; count copy; ctl copy kill
+$ blixard fork dev/warm name=copy expire-volumes=yes >/dev/null; shares_memory copy
+
+# An announcement can deadlock a guest that takes its link down. A fork's card gets only three configuration interrupts:
+# for QEMU's own announcement at the load, and for the loss and the return of its carrier. A later resume adds none.
+$ interrupts() { guest "$1" 'grep "$(basename $(readlink /sys/class/net/eth0/device))-config" /proc/interrupts' | awk '{ print $2 }'; }
+$ first=$(interrupts copy); [ "$first" -le 3 ] || echo "$first"; ctl copy pause; ctl copy resume; echo $(($(interrupts copy) - first))
+0
+$ ctl copy 'remove-nic name=back'; count copy; ctl copy kill
 2
-$ blixard suspend dev; blixard resume dev; count dev; reset_cards dev; count dev
+
+# A guest that continues may be on another host now, so further announcements follow QEMU's own.
+$ is_announced() { [ "$(interrupts "$1")" -ge 2 ]; }
+$ blixard suspend dev; blixard resume dev; eventually is_announced dev; count dev; reset_cards dev; count dev
 dev suspended
 dev running
 2

@@ -64,6 +64,8 @@ pub(super) struct QemuInstance {
     vcpu_lock: Mutex<disk_move::Vcpus>,
     /// Its memory was loaded from a file, and its disks may have grown since that was saved.
     has_stale_sizes: AtomicBool,
+    /// The guest may come from another host, and its next resume must tell the network so.
+    needs_announcement: AtomicBool,
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
@@ -87,6 +89,8 @@ impl QemuInstance {
         let events = monitor.events();
         let run_state = monitor.run_state().await?;
         let has_stale_sizes = AtomicBool::new(spec.is_resumed && run_state != RunState::Running);
+        // After an adoption, a paused guest that has never run here cannot be told from one that has.
+        let needs_announcement = AtomicBool::new(is_incoming && run_state != RunState::Running);
         let initial_exit = terminal_exit(run_state);
         let start_channel = channel.start();
         if !is_incoming || run_state == RunState::Running {
@@ -128,6 +132,7 @@ impl QemuInstance {
             devices: LiveDevices::new(monitor.clone(), spec),
             vcpu_lock: Mutex::default(),
             has_stale_sizes,
+            needs_announcement,
             record,
             run_dir,
             is_incoming,
@@ -275,6 +280,10 @@ impl Instance for QemuInstance {
     }
 
     async fn set_tap_links(&self, up: bool) -> Result<(), HypervisorError> {
+        if !up {
+            // An announcement would not reach the network, and would meet a fork while it reconfigures its cards.
+            self.needs_announcement.store(false, Ordering::Relaxed);
+        }
         for device in self.devices.current().list {
             if matches!(&device.kind, DeviceKind::Nic(nic) if nic.tap.is_some()) {
                 self.monitor.execute(qmp::SetLink { name: &device.name, up }).await?;
@@ -319,8 +328,7 @@ impl Power for QemuInstance {
         vcpus.are_stopped_for_move = false;
         self.monitor.execute(qmp::Cont {}).await?;
         blixard_util::debug!(pid = self.record.pid, step = "cont", "done");
-        // After an adoption the first resume cannot be told from later ones, and announcing again is harmless.
-        if self.is_incoming {
+        if self.needs_announcement.swap(false, Ordering::Relaxed) {
             migration::announce(&self.monitor).await;
         }
         if self.has_stale_sizes.swap(false, Ordering::Relaxed) {

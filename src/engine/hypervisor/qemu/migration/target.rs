@@ -148,6 +148,9 @@ async fn relay_disk(mut socket: UnixStream, channel: &mut Channel, watchdog: &Wa
 
 /// Updates switches and neighbours: QEMU sends RARP, and asks the guest's driver for gratuitous ARP and NA. The rounds
 /// span 1.3 s, since other hosts may learn of the move a little later.
+///
+/// Send no more of them than needed. Linux 6.12 can deadlock if one arrives while the guest takes the link down: the
+/// driver then holds the RTNL lock and waits for its worker, which needs that lock for the announcement.
 pub(crate) async fn announce(monitor: &Monitor) {
     let schedule = qmp::AnnounceSelf { initial: 50, step: 100, max: 550, rounds: 6 };
     if let Err(error) = monitor.execute(schedule).await {
