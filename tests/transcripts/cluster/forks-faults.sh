@@ -12,6 +12,12 @@ $ lab release; for vm in own copy; do eventually has vms/$vm node beta; count $v
 1
 1
 
+# The agent answers, but a step in the guest hangs: nobody reads the pipe that gets the fork's host name.
+$ guest own 'rm -f /etc/hostname; mkfifo /etc/hostname'; ctl own 'snapshot name=stuck memory=yes'
+$ blixard fork own/stuck
+blixard: ...cannot get its own identity: its guest agent is connected, but the guest has not finished within 120s...
+[exit 1]
+
 # The agent has died before the save.
 $ guest own 'setsid sh -c "sleep 1; killall -STOP blixard-guest; echo frozen >/dev/console" >/dev/null 2>&1 &'
 $ eventually grep -a frozen vms/own/log; ctl own 'snapshot name=dead memory=yes'; ctl own suspend; echo resume >vms/own/ctl

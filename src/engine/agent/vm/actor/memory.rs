@@ -5,6 +5,7 @@ use super::{VmActor, with_timeout};
 use blixard_engine_hypervisor::{Instance, VmExit};
 use blixard_engine_state::{ActualState, DesiredState, Resume, ResumeCause, Vm, VmReport};
 use blixard_guest::script;
+use futures::FutureExt;
 use std::time::Duration;
 
 /// Many forks may be starting on a busy host.
@@ -37,7 +38,11 @@ impl VmActor {
             () = self.wait_until(is_interrupted) => return Ok(()),
             refreshed = tokio::time::timeout(REFRESH_TIMEOUT, self.refresh(vm, resumed, instance)) => refreshed,
         };
-        match (refreshed.unwrap_or_else(|_| Err("its guest agent does not answer".into())), resumed.cause) {
+        let refreshed = match refreshed {
+            Ok(refreshed) => refreshed,
+            Err(_elapsed) => Err(explain_timeout(instance).into()),
+        };
+        match (refreshed, resumed.cause) {
             (Ok(()), _) => {
                 self.configure_devices(vm, false).await;
                 self.report(vm.power.generation(), VmReport::GuestReady).await
@@ -95,5 +100,15 @@ impl VmActor {
             Some(format!("{} {} {} {} {} {gateway}\n", old.mac, new.mac, old.ip, new.ip, pool.network().prefix()))
         });
         lines.collect()
+    }
+}
+
+/// Tells a dead agent from a guest that hangs in one of the later steps.
+fn explain_timeout(instance: &dyn Instance) -> String {
+    let is_agent_connected = instance.guest_ready().now_or_never() == Some(Ok(()));
+    if is_agent_connected {
+        format!("its guest agent is connected, but the guest has not finished within {}s", REFRESH_TIMEOUT.as_secs())
+    } else {
+        "its guest agent does not answer".to_owned()
     }
 }
