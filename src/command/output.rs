@@ -81,8 +81,10 @@ fn not_confirmed() -> Failure {
 
 /// True if a user would see a question, and can answer it.
 pub fn is_interactive() -> bool {
+    // This also fails if the group's leader is outside our PID namespace, a case that rustix's `getpgrp` cannot handle.
+    let Ok(foreground) = rustix::termios::tcgetpgrp(io::stdin()) else { return false };
     // A background job would be stopped at its read.
-    let is_in_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
+    let is_in_foreground = foreground == rustix::process::getpgrp();
     is_in_foreground && io::stderr().is_terminal()
 }
 

@@ -7,6 +7,9 @@ db    tiny
 tiny
 $ blixard set db snapshot-every=1d; blixard show db --value snapshot-every
 1d
+# In a new PID namespace, the process group has no number.
+$ unshare --map-current-user --pid --fork blixard set db snapshot-every=2d; blixard show db --value snapshot-every
+2d
 $ blixard show db --value stat
 blixard: ...has no value for 'stat'; did you mean 'state'?
 [exit 1]
