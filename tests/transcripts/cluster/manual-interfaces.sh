@@ -15,10 +15,12 @@ $ follow interfaces/calls.md#check-the-reply; grep -E '^(done|failed|status)' $S
 done
 failed ENOENT ...
 status 1
-$ here=$in_tree; follow interfaces/calls.md#wait-again-after-a-lost-connection; output; version=$(value vms/web version)
+$ here=$in_tree; follow interfaces/calls.md#wait-again-after-a-lost-connection; output; value vms/web generation
 done
-$ follow interfaces/calls.md#wait-again-after-a-lost-connection; output; has vms/web version $version
+2
+$ follow interfaces/calls.md#wait-again-after-a-lost-connection; output; value vms/web generation
 done
+2
 $ here=$failing follow interfaces/calls.md#send-several-verbs; output; cat vms/web/state
 ...: echo: write error: Invalid argument
 refused EINVAL invalid verb 'fly': expected one of: start, stop, ...
