@@ -81,7 +81,8 @@ fn not_confirmed() -> Failure {
 
 /// True if a user would see a question, and can answer it.
 pub fn is_interactive() -> bool {
-    // This also fails if the group's leader is outside our PID namespace, a case that rustix's `getpgrp` cannot handle.
+    // Ask the terminal first. A process group from outside our PID namespace has the number 0: `tcgetpgrp` returns an
+    // error for it, but rustix's `getpgrp` would crash.
     let Ok(foreground) = rustix::termios::tcgetpgrp(io::stdin()) else { return false };
     // A background job would be stopped at its read.
     let is_in_foreground = foreground == rustix::process::getpgrp();
