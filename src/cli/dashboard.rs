@@ -4,9 +4,7 @@ use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::print;
 use blixard_command::text::quote_attribute;
-use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
-use blixard_text::Code;
 use clap::Args;
 
 const PATH: &str = "login";
@@ -21,14 +19,7 @@ pub(super) struct DashboardArgs {
 
 pub(super) async fn run(client: &Cluster, args: &DashboardArgs) -> Result<(), Failure> {
     let user = args.user.as_ref().map(|user| quote_attribute(&format!("user={user}"))).unwrap_or_default();
-    let file = client.ninep().open(PATH, open::READ_WRITE).await.map_err(open_failure)?;
+    let file = client.ninep().open(PATH, open::READ_WRITE).await.map_err(at(PATH))?;
     file.write(0, format!("issue {user}\n").as_bytes()).await.map_err(at(PATH))?;
     print(&file.read_all().await.map_err(at(PATH))?)
-}
-
-fn open_failure(error: ClientError) -> Failure {
-    match error.is_refused_with(Code::NotFound) {
-        true => Failure::User("the node is too old for the dashboard: upgrade it, or name another with --at".into()),
-        false => at(PATH)(error),
-    }
 }

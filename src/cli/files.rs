@@ -71,7 +71,7 @@ pub(super) async fn new(
         print(&numbers)?;
         let numbers = String::from_utf8_lossy(&numbers);
         if let Some(prepared) = prepared {
-            prepared.report(client, &numbers).await;
+            prepared.report();
         }
         numbers.split_whitespace().map(|number| format!("{kind}/{number}")).collect()
     };
@@ -110,7 +110,7 @@ pub(super) async fn remove(client: &Cluster, path: &str) -> Result<(), Failure> 
     let prepared = Write::verb(path, "delete").prepare(client).await?;
     match client.ninep().remove(path).await {
         Ok(()) => {
-            prepared.report(client, "").await;
+            prepared.report();
             Ok(())
         }
         Err(error)
@@ -235,7 +235,7 @@ pub(super) async fn write(
         drop(file);
     }
     if let Some(prepared) = prepared {
-        prepared.report(client, "").await;
+        prepared.report();
     }
     match wait_file {
         Some(file) => file.print_state(&[]).await,

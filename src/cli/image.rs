@@ -156,7 +156,7 @@ pub(super) async fn import_advice(client: &Cluster, image: &str) -> String {
 }
 
 async fn is_in_catalogue(client: &Cluster, name: &str) -> bool {
-    // An older node has no catalogue.
+    // A confined user has no catalogue.
     let list = client.read("catalogue/list").await.unwrap_or_default();
     String::from_utf8_lossy(&list).lines().skip(1).any(|line| line.split(' ').next() == Some(name))
 }

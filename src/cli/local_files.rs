@@ -77,7 +77,7 @@ struct LocalFile {
 impl LocalFile {
     /// Reads the file of `FILE:/PATH[:MODE][:USER[:GROUP]][:rw]`.
     fn read(value: &str, dir: &Path) -> Result<LocalFile, Failure> {
-        // Docker's users add it. It is the default, and an older node does not take it.
+        // Docker's users add it. It is the default.
         let value = value.strip_suffix(":ro").unwrap_or(value);
         let Some((local, place)) = value.rfind(":/").map(|colon| value.split_at(colon)) else {
             return Err(Failure::InvalidArguments("invalid file: expected FILE:/PATH, as in app.conf:/etc/app.conf"));
@@ -106,20 +106,18 @@ impl LocalFile {
             Ok(hash) => return Ok(format!("{}:{hash}", self.place)),
             Err(failure) => failure,
         };
-        // An older node has no such file, and it is hidden from a confined user. During an upgrade it is busy.
-        let is_missing = failure.is_refused_with(Code::NotFound);
-        let is_unavailable = is_missing || failure.is_refused_with(Code::Again);
-        if is_unavailable && self.contents.len() <= guest_file::INLINE_BYTES_MAX {
-            return Ok(self.inline());
+        // The file `upload` is hidden from a confined user.
+        if !failure.is_refused_with(Code::NotFound) {
+            return Err(failure);
         }
-        if is_missing {
+        if self.contents.len() > guest_file::INLINE_BYTES_MAX {
             return Err(Failure::Vm(format!(
-                "the file for {} has more than {}, which needs upgraded nodes and a user who is not confined",
+                "the file for {} has more than {}, which needs a user who is not confined",
                 self.place,
                 size::print(guest_file::INLINE_BYTES_MAX as u64)
             )));
         }
-        Err(failure)
+        Ok(self.inline())
     }
 }
 

@@ -6,7 +6,6 @@ use blixard_client::internal::line;
 use blixard_command::failure::Failure;
 use blixard_command::kind;
 use blixard_command::output::{print, print_array};
-use blixard_text::Code;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
@@ -47,18 +46,12 @@ struct Selection {
 
 impl Risks {
     pub(super) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
-        let listed = match client.read(PATH).await {
-            Err(error) if error.code() == Some(Code::NotFound) => {
-                return Err(Failure::Object("this node is too old to list risks; upgrade it".to_owned()));
-            }
-            listed => listed?,
-        };
         match &self.command {
             Some(RisksCommand::Accept(selection)) => selection.write(client, "accept").await,
             Some(RisksCommand::Unaccept(selection)) => selection.write(client, "unaccept").await,
             None if self.json => self.print_json(client).await,
             None if self.all => print_all(client).await,
-            None => print(&listed),
+            None => print(&client.read(PATH).await?),
         }
     }
 

@@ -65,9 +65,10 @@ fn in_file(path: &Path) -> impl Fn(io::Error) -> Failure {
 }
 
 fn local_images_dir<'s>(local: &'s NodeLocal, node: &str) -> Result<&'s Path, Failure> {
-    let images = local.images_directory.as_deref().ok_or_else(|| {
-        failure(format!("node '{node}' hides its images directory; run this as its user, or upgrade it"))
-    })?;
+    let images = local
+        .images_directory
+        .as_deref()
+        .ok_or_else(|| failure(format!("node '{node}' hides its images directory; run this as its user")))?;
     // A system without this file is no node's host.
     let boot_id = fs::read_to_string(BOOT_ID).unwrap_or_default();
     if local.boot_id.as_deref() != Some(boot_id.trim()) {

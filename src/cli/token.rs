@@ -192,8 +192,7 @@ fn to_json([user, id, state, issued, expires, comment]: Row) -> Value {
 fn for_user(user: &str, path: &str) -> impl Fn(ClientError) -> Failure {
     move |error| match error.is_refused_with(Code::NotFound) {
         true => Failure::User(format!(
-            "user '{user}' was not found, or the node is too old for tokens; create the user with 'blixard user create \
-             {user} role=viewer'"
+            "user '{user}' was not found; create the user with 'blixard user create {user} role=viewer'"
         )),
         false => at(path)(error),
     }

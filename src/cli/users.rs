@@ -135,7 +135,7 @@ pub async fn add(
     }
     let written = new.write(0, line.as_bytes()).await;
     if written.is_ok() {
-        prepared.report(client, "").await;
+        prepared.report();
     }
     match (written, &out) {
         (Ok(()), Some(out)) => {

@@ -1,13 +1,12 @@
 //! The client of a `call` file: one write, and its outcome.
 
 use crate::file::{File, LineReader, terminated};
-use crate::{Cluster, Code, Error, Vm, older};
+use crate::{Cluster, Code, Error, Vm};
 use blixard_api::call::{Line, Outcome, REPLY_ATTRIBUTE};
 use blixard_ninep::client::ClientError;
 use blixard_ninep::linux::open;
 use blixard_text::Attr;
 use blixard_text::attrs::quote;
-use futures::future::BoxFuture;
 use std::fmt;
 
 /// A verb that the cluster has accepted. Dropping it cancels nothing.
@@ -22,8 +21,6 @@ pub struct Call {
 
 enum Source {
     File(Box<LineReader>),
-    /// Gives the rest of the reply for a node without `call`.
-    Older(BoxFuture<'static, Result<Vec<Line>, Error>>),
     Ended(Outcome),
 }
 
@@ -46,25 +43,8 @@ impl Reading {
 }
 
 impl Call {
-    fn new(source: Source, created: Vec<String>) -> Call {
-        Call { source, created, warnings: Vec::new(), has_operation: false }
-    }
-
-    pub(crate) async fn start(
-        cluster: &Cluster,
-        directory: &str,
-        lines: &str,
-        reading: Reading,
-    ) -> Result<Call, Error> {
-        let file = match File::open(cluster, &format!("{directory}/call"), reading.flags()).await {
-            // The node is older, or an upgrade is unfinished.
-            Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Unsupported)) => {
-                let older::Accepted { created, reply } = older::call(cluster, directory, &terminated(lines)).await?;
-                return Ok(Call::new(Source::Older(reply), created));
-            }
-            opened => opened?,
-        };
-        CallFile { file, reading }.write(lines).await
+    fn new(source: Source) -> Call {
+        Call { source, created: Vec::new(), warnings: Vec::new(), has_operation: false }
     }
 
     /// Creates objects with `reply=call`, and does not wait until they are ready.
@@ -120,22 +100,11 @@ impl Call {
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        let lines = match &mut self.source {
-            Source::Ended(_) => return Ok(()),
-            Source::File(reader) => match reader.next_lines().await? {
-                Some(text) => text.lines().filter_map(Line::parse).collect(),
-                None => return Err(Error::malformed(&reader.file.path, "it has no outcome")),
-            },
-            Source::Older(reply) => match reply.await {
-                Ok(lines) => lines,
-                Err(error) => {
-                    // The future must not be polled again.
-                    self.source = Source::Ended(Outcome::Unknown { message: error.to_string() });
-                    return Err(error);
-                }
-            },
+        let Source::File(reader) = &mut self.source else { return Ok(()) };
+        let Some(text) = reader.next_lines().await? else {
+            return Err(Error::malformed(&reader.file.path, "it has no outcome"));
         };
-        self.record(lines);
+        self.record(&text);
         Ok(())
     }
 
@@ -143,12 +112,12 @@ impl Call {
     /// itself have closed the connection, as a revocation does.
     async fn read_available(file: File) -> Call {
         let unknown = |message| Source::Ended(Outcome::Unknown { message });
-        let mut call = Call::new(unknown("the outcome was not awaited".to_owned()), Vec::new());
+        let mut call = Call::new(unknown("the outcome was not awaited".to_owned()));
         let mut reader = LineReader::new(file);
         loop {
             match reader.next_lines().await {
                 Ok(Some(text)) => {
-                    call.record(text.lines().filter_map(Line::parse).collect());
+                    call.record(&text);
                     if Outcome::of_reply(&text).is_some() {
                         return call;
                     }
@@ -159,8 +128,8 @@ impl Call {
         }
     }
 
-    fn record(&mut self, lines: Vec<Line>) {
-        for line in lines {
+    fn record(&mut self, text: &str) {
+        for line in text.lines().filter_map(Line::parse) {
             match line {
                 Line::Created(path) => self.created.extend(path.rsplit('/').next().map(str::to_owned)),
                 Line::Warning(message) => self.warnings.push(message),
@@ -185,11 +154,20 @@ pub struct CallFile {
 }
 
 impl CallFile {
-    /// None after any failure. [`Vm::call`] then finds the reason, or does without the file.
-    pub async fn open(vm: &Vm, reading: Reading) -> Option<CallFile> {
-        let path = format!("{}/call", vm.directory().ok()?);
-        let file = File::open(&vm.cluster, &path, reading.flags()).await.ok()?;
-        Some(CallFile { file, reading })
+    pub(crate) async fn of_object(cluster: &Cluster, directory: &str, reading: Reading) -> Result<CallFile, Error> {
+        let file = File::open(cluster, &format!("{directory}/call"), reading.flags()).await?;
+        Ok(CallFile { file, reading })
+    }
+
+    /// Fails with [`Error::NoVm`] if there is no such VM.
+    pub async fn open(vm: &Vm, reading: Reading) -> Result<CallFile, Error> {
+        match CallFile::of_object(&vm.cluster, &vm.directory()?, reading).await {
+            // ENOTDIR means that the name is that of a file, such as `list`.
+            Err(error) if matches!(error.code(), Some(Code::NotFound | Code::NotDirectory)) => {
+                Err(Error::NoVm(vm.name.clone()))
+            }
+            opened => opened,
+        }
     }
 
     /// Sends lines in the syntax of `ctl`. The first poll sends them, unless the connection is out of tags.
@@ -199,7 +177,7 @@ impl CallFile {
             return Err(refusal(&file, error).await);
         }
         match reading {
-            Reading::UntilOutcome => Ok(Call::new(Source::File(Box::new(LineReader::new(file))), Vec::new())),
+            Reading::UntilOutcome => Ok(Call::new(Source::File(Box::new(LineReader::new(file))))),
             Reading::UntilCommit => Ok(Call::read_available(file).await),
         }
     }

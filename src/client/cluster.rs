@@ -1,7 +1,7 @@
 //! The connection to a cluster, and requests by path.
 
 use crate::file::{File, LineReader};
-use crate::internal::{Reading, quote_attribute};
+use crate::internal::{CallFile, Reading, quote_attribute};
 use crate::{Call, Error, Events, Preview, Vm, call, listing, preview, view};
 use blixard_api::call::asks_for_call_reply;
 use blixard_api::lines;
@@ -79,7 +79,7 @@ impl Cluster {
     pub async fn view<T: DeserializeOwned>(&self, directory: &str) -> Result<T, Error> {
         let path = format!("{directory}/json");
         match self.read(&path).await {
-            // In an older release, only some kinds have the file.
+            // Some directories, such as a snapshot's, have only `status`.
             Err(error) if error.is_not_found() => self.read_fields(&format!("{directory}/status")).await,
             read => serde_json::from_slice(&read?).map_err(|error| Error::malformed(&path, error)),
         }
@@ -99,7 +99,6 @@ impl Cluster {
     }
 
     /// What [`Cluster::call`] would take away or warn of. It changes nothing, and is refused if the call would be.
-    /// A node without the file `risks` refuses every preview.
     pub async fn preview(&self, directory: &str, lines: &str) -> Result<Preview, Error> {
         self.preview_write(&format!("{directory}/call"), lines).await
     }
@@ -137,7 +136,7 @@ impl Cluster {
     }
 
     pub async fn call_with(&self, directory: &str, lines: &str, reading: Reading) -> Result<Call, Error> {
-        Call::start(self, directory, lines, reading).await
+        CallFile::of_object(self, directory, reading).await?.write(lines).await
     }
 
     /// Like [`Cluster::create`], but the reply has the warnings too. `lines` must not start with a comment.

@@ -26,7 +26,6 @@ mod events;
 mod file;
 mod guest;
 mod listing;
-mod older;
 mod preview;
 mod vm;
 mod watch;
@@ -46,6 +45,5 @@ pub mod internal {
     pub use crate::call::{CallFile, Reading, line, quote_attribute};
     pub use crate::guest::session::{Session, SessionFile, attribute};
     pub use crate::guest::{DOWNLOAD_SCRIPT, UPLOAD_SCRIPT, script_path};
-    pub use crate::older::clock_warning;
-    pub use blixard_api::call::{RESTORE_COSTS, WARNED_ATTRIBUTES, asks_for_call_reply};
+    pub use blixard_api::call::asks_for_call_reply;
 }

@@ -1,6 +1,6 @@
 //! A handle for one VM, and its verbs.
 
-use crate::call::{Reading, line};
+use crate::call::{CallFile, Reading, line};
 use crate::file::terminated;
 use crate::{Call, Cluster, Code, Error, Preview, view};
 
@@ -44,10 +44,7 @@ impl Vm {
 
     #[doc(hidden)]
     pub async fn call_with(&self, lines: &str, reading: Reading) -> Result<Call, Error> {
-        match self.cluster.call_with(&self.directory()?, lines, reading).await {
-            Err(error) if error.code() == Some(Code::NotDirectory) => Err(Error::NoVm(self.name.clone())),
-            called => called,
-        }
+        CallFile::open(self, reading).await?.write(lines).await
     }
 
     /// Starts it. The call is done when the VM runs; [`Vm::ready`] waits for its guest.
@@ -120,7 +117,7 @@ impl Vm {
     }
 
     /// Writes to `ctl`.
-    pub(crate) async fn control(&self, lines: &str) -> Result<(), Error> {
+    async fn control(&self, lines: &str) -> Result<(), Error> {
         self.cluster.write(&format!("{}/ctl", self.directory()?), terminated(lines)).await
     }
 

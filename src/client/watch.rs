@@ -79,7 +79,7 @@ impl Vm {
     }
 
     /// The word of a file such as `wait`, and the view after it. The file alone would block through minutes of retries.
-    pub(crate) async fn settle_or_fail(&self, file: &str) -> Result<(String, view::Vm), Error> {
+    async fn settle_or_fail(&self, file: &str) -> Result<(String, view::Vm), Error> {
         let path = format!("{}/{file}", self.directory()?);
         let word = tokio::select! {
             word = self.cluster.await_word(&path) => word,

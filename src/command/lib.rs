@@ -6,7 +6,6 @@ pub mod consent;
 pub mod env_file;
 pub mod failure;
 pub mod kind;
-pub mod older_nodes;
 pub mod output;
 pub mod progress;
 pub mod text;

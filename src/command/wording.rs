@@ -7,7 +7,7 @@ use blixard_text::error_record::ErrorRecord;
 use blixard_text::{Code, Message, Part};
 
 /// Every object has these files, so an object without one does not exist.
-const FILES_OF_EVERY_OBJECT: [&str; 3] = ["ctl", "status", "state"];
+const FILES_OF_EVERY_OBJECT: [&str; 4] = ["ctl", "call", "status", "state"];
 /// The verbs of a VM that are commands without the word `vm`.
 const SHORT_VM_COMMANDS: [&str; 9] =
     ["start", "stop", "restart", "kill", "pause", "suspend", "resume", "set", "delete"];
@@ -106,7 +106,7 @@ pub fn of_file(path: &str, error: &ClientError) -> String {
     format!("{object} ({file}): {error}")
 }
 
-/// An older node gives no record, so its message stays in the terms of the tree.
+/// Without a record, the message stays in the terms of the tree.
 fn of_refusal(place: Option<&KindPath>, message: &str, record: Option<&ErrorRecord>) -> String {
     let text = match record.and_then(|record| record.parts.as_ref()) {
         Some(parts) => in_commands(parts),
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(explained("images/a/ctl", "image 'a' is busy"), "image 'a' is busy");
         assert_eq!(explained("vms/new", "no capacity"), "no capacity");
         let bare = |path| of_file(path, &ClientError::Refused { errno });
-        assert_eq!(bare("jobs/9/ctl"), "job 9 was not found: see 'blixard job list'");
+        assert_eq!(bare("jobs/9/call"), "job 9 was not found: see 'blixard job list'");
         assert_eq!(bare("vms/9/tpm"), "VM 9 (tpm): No such file or directory");
         assert_eq!(bare("tokens"), "tokens: No such file or directory");
     }

@@ -3,9 +3,10 @@
 
 use crate::consent::{self, Question};
 use crate::failure::Failure;
-use crate::{kind, older_nodes, warnings};
+use crate::{kind, warnings};
 use blixard_client::internal::{Reading, asks_for_call_reply};
 use blixard_client::{Call, Cluster, Preview, Vm};
+use blixard_text::attrs;
 use futures::{StreamExt, stream};
 
 /// The previews that are in flight at a time. Each takes an open file.
@@ -45,9 +46,6 @@ impl Write {
 
     /// Empty after any failure, which the write itself then reports.
     async fn preview(&self, client: &Cluster) -> Preview {
-        if older_nodes::is_older(client).await {
-            return Preview::default();
-        }
         let path = format!("{}/{}", self.directory, if self.is_creation { "new" } else { "call" });
         client.preview_write(&path, &self.lines).await.unwrap_or_default()
     }
@@ -82,30 +80,20 @@ impl Write {
     pub async fn prepare(self, client: &Cluster) -> Result<Prepared, Failure> {
         let preview = self.preview(client).await;
         self.confirm_losses(&preview.losses)?;
-        Ok(Prepared { write: self, preview })
+        Ok(Prepared { preview })
     }
 }
 
 /// A write that the caller may now send by itself.
 #[must_use]
 pub struct Prepared {
-    write: Write,
     preview: Preview,
 }
 
 impl Prepared {
-    /// Prints the warnings of a write that has succeeded. `numbers` is the reply of `new`, if that was read.
-    pub async fn report(self, client: &Cluster, numbers: &str) {
-        let Prepared { write: Write { directory, lines, is_creation }, preview } = self;
-        preview.losses.iter().chain(&preview.warnings).for_each(warnings::warn_once);
-        if !older_nodes::is_older(client).await {
-            return;
-        }
-        if is_creation {
-            older_nodes::after_new(client, &directory, lines.as_bytes(), numbers).await;
-        } else {
-            older_nodes::after_ctl(client, &directory, lines.as_bytes()).await;
-        }
+    /// Prints the warnings of a write that has succeeded.
+    pub fn report(self) {
+        self.preview.losses.iter().chain(&self.preview.warnings).for_each(warnings::warn_once);
     }
 }
 
@@ -144,9 +132,7 @@ pub async fn submit(client: &Cluster, directory: &str, lines: &str) -> Result<()
 
 async fn send(client: &Cluster, directory: &str, lines: &str, reading: Reading) -> Result<Call, Failure> {
     Write::verb(directory, lines).confirm(client).await?;
-    let call = client.call_with(directory, lines, reading).await?;
-    older_nodes::after_call(client, directory).await;
-    Ok(call)
+    Ok(client.call_with(directory, lines, reading).await?)
 }
 
 /// Like [`call`], for a VM that the user has named.
@@ -163,15 +149,14 @@ pub async fn submit_to_vm(client: &Cluster, vm: &Vm, lines: &str) -> Result<(), 
 }
 
 /// Creates objects, and prints their warnings. Returns one line for each: its number, or its name if its kind is not
-/// numbered. An older node always gives the number.
+/// numbered.
 pub async fn create(client: &Cluster, kind: &str, lines: &str) -> Result<String, Failure> {
     let write = Write::creation(kind, lines);
     // With `reply=call`, the cluster would delete a fork that fails.
-    let has_fork = !older_nodes::values(lines.as_bytes(), "fork").is_empty();
-    if has_fork || asks_for_call_reply(lines.as_bytes()) || older_nodes::is_older(client).await {
+    if has_fork(lines) || asks_for_call_reply(lines.as_bytes()) {
         let prepared = write.prepare(client).await?;
         let numbers = client.create(kind, lines).await?;
-        prepared.report(client, &numbers).await;
+        prepared.report();
         return Ok(numbers);
     }
     write.confirm(client).await?;
@@ -183,4 +168,10 @@ pub async fn create(client: &Cluster, kind: &str, lines: &str) -> Result<String,
         call.wait().await?;
     }
     Ok(created.join("\n"))
+}
+
+fn has_fork(lines: &str) -> bool {
+    // The node reports a malformed line.
+    let lines = attrs::parse_lines(lines.as_bytes()).unwrap_or_default();
+    lines.iter().flat_map(|line| &line.attrs).any(|attr| attr.key == "fork")
 }

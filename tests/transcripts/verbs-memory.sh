@@ -1,4 +1,4 @@
-# The commands that need saved memory, and so a real guest. `./soak commands-COMMIT` runs them across two releases.
+# The commands that need saved memory, and so a real guest. `./soak commands-COMMIT` runs them with that release's program.
 $ exec 2>&1; blixard() { "$COMMAND" "$@"; }
 $ blixard launch tiny web memory=128M disk=8M; blixard suspend web; blixard stop web; blixard resume web
 1

@@ -1,4 +1,4 @@
-# The commands that wait for a verb, with simulated VMs. `./soak commands-COMMIT` also runs them across two releases.
+# The commands that wait for a verb, with simulated VMs. `./soak commands-COMMIT` also runs them with that release's program.
 $ exec 2>&1; blixard() { "$COMMAND" "$@"; }
 $ blixard launch tiny web memory=64M disk=16M tags=prod; blixard new vms name=off image=tiny memory=64M
 1

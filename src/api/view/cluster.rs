@@ -45,7 +45,7 @@ pub struct ClusterStatus {
     pub vms_node_lost: u64,
     pub storage_degraded: u64,
     pub backups_failed: u64,
-    /// The number of risks that the reader may see, without accepted ones. An older node lacks it.
+    /// The number of risks that the reader may see, without accepted ones.
     #[serde(skip_serializing_if = "is_default")]
     pub risks: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]

@@ -1,7 +1,7 @@
 //! Typed views of the tree's objects. A node renders `status`, `list` and `json` from them, and a client reads them
 //! back with `serde_json` or [`lines`](crate::lines).
 //!
-//! A field has the name of its key. Sizes are in bytes, and times are in RFC 3339. A key that an older node lacks gets
+//! A field has the name of its key. Sizes are in bytes, and times are in RFC 3339. A key that the node leaves out gets
 //! its default, an unknown key is skipped, and an unknown keyword becomes its enum's `Other`.
 //!
 //! Messages may come from a guest or another user, so escape them before they reach a terminal.

@@ -44,7 +44,7 @@ pub struct KeyStatus {
     pub secrets: u64,
     /// The number of secrets whose key no node has.
     pub locked: u64,
-    /// Whether the current key and all that are in use were exported. None without a key, or from an older node.
+    /// Whether the current key and all that are in use were exported. None without a key.
     pub exported: Option<bool>,
     pub warnings: Vec<String>,
 }

@@ -24,7 +24,7 @@ pub struct Volume {
     pub storage_name: String,
     /// The name of its directory in the storage.
     pub directory: String,
-    /// What backups know it by. An older node gives only `directory`.
+    /// What backups know it by.
     pub identity: Option<String>,
     pub snapshots: u64,
     /// The limit of operations per second, or 0.

@@ -9,7 +9,6 @@ use blixard_backup::store::{MANIFESTS, Store};
 use blixard_client::Cluster;
 use blixard_client::internal::attribute;
 use blixard_command::failure::{Failure, at};
-use blixard_command::older_nodes;
 use blixard_command::output::{print_error, warn};
 use blixard_ninep::client::ClientFile;
 use blixard_ninep::linux::open;
@@ -114,9 +113,7 @@ impl DumpClient {
     pub(crate) async fn ask(&self, line: &str) -> Result<Answer, Failure> {
         let file = self.cluster.ninep().open(FILE, open::READ_WRITE).await.map_err(|error| {
             if error.is_refused_with(Code::NotFound) {
-                return Failure::GuestAccess(
-                    "this node is too old to read snapshots and backups; upgrade it".to_owned(),
-                );
+                return Failure::GuestAccess("a confined user cannot read snapshots and backups".to_owned());
             }
             at(FILE)(error)
         })?;
@@ -152,8 +149,7 @@ impl DumpClient {
             let subject = subject.to_owned();
             return self.with_catalog(dir, move |_, catalog| Ok((saved::versions(catalog, &subject), true))).await;
         }
-        let partial = if older_nodes::is_older(&self.cluster).await { "" } else { "partial=yes" };
-        let answer = self.ask(&format!("{} {partial}", attribute("backups", subject))).await?;
+        let answer = self.ask(&format!("{} partial=yes", attribute("backups", subject))).await?;
         let (mut versions, mut is_complete) = (Vec::new(), true);
         for line in answer.lines(LISTING_BYTES_MAX).await? {
             match line {
@@ -167,8 +163,7 @@ impl DumpClient {
         Ok((versions, is_complete))
     }
 
-    /// None if the node is too old to tell.
-    pub(super) async fn resolve(&self, name: &str) -> Result<Option<Version>, Failure> {
+    pub(super) async fn resolve(&self, name: &str) -> Result<Version, Failure> {
         if let Some(dir) = self.directory.as_ref().filter(|_| name.contains('@')) {
             let (name, shown_dir) = (name.to_owned(), dir.clone());
             let choose = move |_: &Store, catalog: &Catalog| match catalog.select(Some(&name)) {
@@ -176,12 +171,9 @@ impl DumpClient {
                 Err(ChoiceError::NotFound(_)) => Err(not_in(&shown_dir, &name)),
                 Err(error) => Err(error.into()),
             };
-            return self.with_catalog(dir, choose).await.map(Some);
+            return self.with_catalog(dir, choose).await;
         }
-        if older_nodes::is_older(&self.cluster).await {
-            return Ok(None);
-        }
-        Ok(self.ask(&attribute("resolve", name)).await?.lines(LINE_BYTES_MAX).await?.pop())
+        self.ask(&attribute("resolve", name)).await?.lines(LINE_BYTES_MAX).await?.pop().ok_or_else(malformed)
     }
 
     /// The name of a version for the node.
@@ -195,7 +187,7 @@ impl DumpClient {
         if let Some(exact) = resolved.get(name) {
             return Ok(exact.clone());
         }
-        let Some(Version { version, warnings, .. }) = self.resolve(name).await? else { return Ok(name.to_owned()) };
+        let Version { version, warnings, .. } = self.resolve(name).await?;
         let without_plan = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
         if name.contains('@') && without_plan(name) != without_plan(&version) {
             print_error(format_args!("{name} is {}", blixard_text::one_line(&without_plan(&version))));

@@ -4,7 +4,6 @@ use super::client::{DumpClient, LISTING_BYTES_MAX, malformed};
 use blixard_api::dump::{DIRECTORY_ENTRIES_MAX, Entry};
 use blixard_client::internal::attribute;
 use blixard_command::failure::Failure;
-use blixard_command::older_nodes;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -48,8 +47,9 @@ impl Contents {
         path: &str,
         wanted: Option<&str>,
     ) -> Result<Vec<Fetched>, Failure> {
+        let has_met_damage = matches!(self.habits.lock().get(version), Some(Habit::OnlyOnDemand));
         let selection = match wanted {
-            _ if !self.may_read_ahead(version).await => None,
+            _ if has_met_damage => None,
             Some(name) => Some((name, 1)),
             None => self.is_searched(version).then_some(("", AHEAD_COUNT)),
         };
@@ -67,7 +67,7 @@ impl Contents {
 
     /// The small files of a directory from this escaped name on, if a program is searching the version.
     pub(super) async fn read_ahead(&self, version: &Arc<str>, directory: &str, from: &str) -> Vec<Fetched> {
-        if !self.is_searched(version) || !self.may_read_ahead(version).await {
+        if !self.is_searched(version) {
             return Vec::new();
         }
         let fetched = self.fetch("files", version, directory, &options(from, AHEAD_COUNT)).await;
@@ -99,11 +99,6 @@ impl Contents {
     fn is_searched(&self, version: &str) -> bool {
         let Some(&Habit::Reads { small_files, last }) = self.habits.lock().get(version) else { return false };
         small_files >= SEARCH_FILES_MIN && last.elapsed() < SEARCH_PAUSE_MAX
-    }
-
-    async fn may_read_ahead(&self, version: &str) -> bool {
-        let has_met_damage = matches!(self.habits.lock().get(version), Some(Habit::OnlyOnDemand));
-        !has_met_damage && !older_nodes::is_older(self.client.cluster()).await
     }
 
     async fn fetch(&self, kind: &str, version: &str, directory: &str, more: &str) -> Result<Vec<Fetched>, Failure> {

@@ -113,8 +113,7 @@ impl Nodes {
             return Ok(None);
         }
         let version = match self.contents.client.resolve(&format!("{}@{name}", self.subject)).await {
-            Ok(Some(version)) => version,
-            Ok(None) => return Ok(find(&self.list(directory, None).await?, name)),
+            Ok(version) => version,
             Err(failure) if failure.is_refused_with(Code::NotFound) || matches!(failure, Failure::Vm(_)) => {
                 warn_once(failure.to_string());
                 return Ok(None);
@@ -146,7 +145,7 @@ impl Nodes {
             Place::Backups => {
                 let (backups, is_complete) = self.reported(client.backups(&self.subject)).await?;
                 found.extend(backups.iter().map(of_version));
-                // Only a lookup resolves it, except with an older node.
+                // This entry only lists the name. A lookup resolves it anew.
                 found.extend(backups.last().filter(|_| is_complete).map(|last| (LATEST.to_owned(), link_to(last))));
             }
             Place::File { version, path } => {

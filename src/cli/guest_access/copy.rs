@@ -12,7 +12,7 @@ use crate::dump::{BackupDirectory, DumpClient};
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::print_error;
-use blixard_command::{older_nodes, progress};
+use blixard_command::progress;
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -60,13 +60,6 @@ async fn copy_all(client: &Cluster, args: &Cp) -> Result<ExitCode, Failure> {
     let is_backup = |source: &PathBuf| VersionPath::parse(source).is_some_and(|saved| saved.version.contains('@'));
     if directory.is_given() && !sources.iter().all(is_backup) {
         return Err(Failure::InvalidArguments("--from copies from backups; write each source as VM@latest:/PATH"));
-    }
-    let is_from_guest = |source: &PathBuf| {
-        VersionPath::parse(source).is_some() || matches!(GuestPath::parse(source.as_os_str()), Ok(Some(_)))
-    };
-    let is_between_guests = GuestPath::parse(target.as_os_str())?.is_some() && sources.iter().any(is_from_guest);
-    if (*archive || is_between_guests) && older_nodes::is_older(client).await {
-        return Err(Failure::InvalidArguments("-a, and a copy between VMs, need the node to be upgraded first"));
     }
     let dump = DumpClient::new(client, directory);
     let has_several = sources.len() > 1;

@@ -57,7 +57,7 @@ async fn print_rows(client: &Cluster, statement: &[u8], format: FormatArgs) -> R
     let path = format.path();
     let file = client.ninep().open(path, open::READ_WRITE).await.map_err(|error| {
         match error.is_refused_with(Code::NotFound) {
-            true => Failure::User("the history was not found: the node is too old, or your account is confined".into()),
+            true => Failure::User("the history was not found: your account is confined".into()),
             false => at(path)(error),
         }
     })?;

@@ -38,7 +38,7 @@ pub(crate) async fn usage(client: &Cluster, args: &Usage) -> Result<(), Failure>
     Ok(())
 }
 
-/// None if the node is too old to tell.
+/// It only serves a warning, so any failure gives None.
 async fn history_start(client: &Cluster, now_ms: u64) -> Option<u64> {
     let file = client.ninep().open("history/query.csv", open::READ_WRITE).await.ok()?;
     let statement = format!("SELECT ifnull(since, {}) || 'Z' AS since FROM coverage", time_literal(now_ms));

@@ -289,7 +289,8 @@ async fn attempt_directory(client: &Cluster, job: &str, attempt: u64) -> Result<
     let directory = format!("jobs/{job}/attempts/{attempt}");
     let Err(error) = client.ninep().stat(&directory, Follow::Last).await else { return Ok(directory) };
     if error.is_refused_with(Code::NotFound) {
-        // An older node has only the job's own files. After a lost attempt, those belong to the next one.
+        // A guest's tree has no `attempts`, but only the job's own files. After a lost attempt, those belong to the
+        // next one.
         let status = read_job(client, job).await?;
         if status.attempt == attempt {
             let is_lost = matches!(status.state, JobState::Pending | JobState::Ready) && status.exit.is_none();
@@ -401,7 +402,7 @@ pub(super) async fn print_once(client: &Cluster, job: &str, tail: Option<usize>)
 }
 
 /// Prints an array's own `out` and `err` if they have all that its members wrote. Otherwise prints nothing and returns
-/// false: a member is unfinished, cut, expired or unreachable, or an older node leaves these files empty.
+/// false: a member is unfinished, cut, expired or unreachable.
 pub(super) async fn print_array(client: &Cluster, array: u64, members: &[String]) -> Result<bool, Failure> {
     let (mut out_bytes, mut err_bytes) = (0, 0);
     for member in members {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
-/// Input up to this size goes into the log, and is all that a cluster with older rules accepts.
+/// Input up to this size goes into the log.
 const SMALL_INPUT_BYTES_MAX: usize = 1 << 20;
 /// The size of a write until then. Later ones are as large as possible, because those bypass the log.
 const SMALL_WRITE_BYTES: usize = 64 << 10;

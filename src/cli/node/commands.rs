@@ -6,7 +6,7 @@ use blixard_cli::node_args::{
     AddArgs, CaCommand, ForceQuorumArgs, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs, ServeArgs,
 };
 use blixard_cli::{ConnectArgs, block_on};
-use blixard_client::view;
+use blixard_cluster::ca::CaError;
 use blixard_cluster::force_quorum::ForcedQuorum;
 use blixard_cluster::restore::{self, RestoreRequest};
 use blixard_cluster::{bootstrap, ca, key};
@@ -14,7 +14,6 @@ use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{confirm, exit_code, print, print_error, report, warn};
 use blixard_command::write;
 use blixard_config::ConfigFlags;
-use blixard_engine_state::rules::{RULES_CALLS, RULES_RISKS};
 use blixard_ninep::identity::Identity;
 use blixard_serve::StartOptions;
 use blixard_text::name;
@@ -94,10 +93,6 @@ fn export_keys(at: &ConnectArgs, data: Option<String>, out: Option<&Path>) -> Re
 async fn record_export(at: &ConnectArgs, ids: &[&str]) -> Result<(), String> {
     let recording = async {
         let client = at.connect(false).await?;
-        // An older cluster has no such record, and no risk that waits for one.
-        if client.read_fields::<view::Version>("version").await?.rules < RULES_RISKS {
-            return Ok(());
-        }
         for some in ids.chunks(KEY_IDS_PER_WRITE) {
             client.write("secrets/ctl", format!("exported keys={}\n", some.join(",")).as_str()).await?;
         }
@@ -144,46 +139,36 @@ async fn force_quorum(ForceQuorumArgs { data, host_off, yes }: ForceQuorumArgs) 
 }
 
 fn ca_command(at: &ConnectArgs, command: CaCommand) -> ExitCode {
-    if let CaCommand::Revoke { name, serial: None, .. } = &command {
-        match block_on(revoke_all(at, name)) {
-            Ok(false) => warn("until all nodes are upgraded, this revokes only what this node has issued"),
-            done => return exit_code(done.map(drop)),
+    let in_data_dir = |work: &dyn Fn(&Path) -> Result<String, CaError>| {
+        let data_dir = settings::data_dir(command.data().cloned())?;
+        work(&data_dir).map_err(|error| error.to_string())
+    };
+    match &command {
+        CaCommand::Issue { name, node, host, days, out, .. } => {
+            report(in_data_dir(&|dir| ca::issue(dir, name, *node, host, *days, out.clone())))
         }
-    }
-    match (run_ca(&command), command) {
+        CaCommand::List { json: false, .. } => report(in_data_dir(&ca::list)),
+        CaCommand::List { json: true, .. } => report(in_data_dir(&ca::list_as_json)),
+        CaCommand::Revoke { name, serial: None, .. } => exit_code(block_on(revoke_all(at, name))),
         // Revocations are stored in the cluster's state.
-        (Ok(lines), CaCommand::Revoke { name, .. }) => blixard_cli::write(at, format!("users/{name}/ctl"), lines),
-        (result, _) => report(result),
+        CaCommand::Revoke { name, serial: Some(serial), .. } => {
+            match in_data_dir(&|dir| ca::revoke_command(dir, name, serial)) {
+                Ok(line) => blixard_cli::write(at, format!("users/{name}/ctl"), line),
+                Err(message) => exit_code(Err(message)),
+            }
+        }
     }
 }
 
-/// Revokes the user's certificates from all voters. Returns false if the cluster's rules are too old for that.
-async fn revoke_all(at: &ConnectArgs, user: &str) -> Result<bool, String> {
+/// Revokes the user's certificates from all voters.
+async fn revoke_all(at: &ConnectArgs, user: &str) -> Result<(), String> {
     name::check(user).map_err(|refusal| refusal.message)?;
     let client = at.connect(false).await.map_err(|failure| failure.to_string())?;
-    let revoking = async {
-        if client.read_fields::<view::Version>("version").await?.rules < RULES_CALLS {
-            return Ok(false);
-        }
-        write::submit(&client, &format!("users/{user}"), "revoke cert=all").await?;
-        ca::await_next_second();
-        Ok::<_, Failure>(true)
-    };
-    explained(&client, revoking).await.map_err(|failure| failure.to_string())
-}
-
-/// Returns the text to print, or for a revocation the lines to write.
-fn run_ca(command: &CaCommand) -> Result<String, String> {
-    let data_dir = settings::data_dir(command.data().cloned())?;
-    let result = match command {
-        CaCommand::Issue { name, node, host, days, out, .. } => {
-            ca::issue(&data_dir, name, *node, host, *days, out.clone())
-        }
-        CaCommand::List { json: false, .. } => ca::list(&data_dir),
-        CaCommand::List { json: true, .. } => ca::list_as_json(&data_dir),
-        CaCommand::Revoke { name, serial, .. } => ca::revoke_commands(&data_dir, name, serial.as_deref()),
-    };
-    result.map_err(|error| error.to_string())
+    let directory = format!("users/{user}");
+    let revoking = write::submit(&client, &directory, "revoke cert=all");
+    explained(&client, revoking).await.map_err(|failure| failure.to_string())?;
+    ca::await_next_second();
+    Ok(())
 }
 
 async fn add_user(at: &ConnectArgs, user: &AddArgs) -> Result<(), String> {
@@ -197,7 +182,7 @@ async fn add_user(at: &ConnectArgs, user: &AddArgs) -> Result<(), String> {
     explained(&client, blixard_cli::add_user(&client, user, issue)).await.map_err(|failure| failure.to_string())
 }
 
-/// Fails if the CA in `data_dir` is another cluster's. Nodes of earlier releases report no fingerprint.
+/// Fails if the CA in `data_dir` is another cluster's.
 fn check_same_ca(data_dir: &Path, cluster_ca: Option<&str>) -> Result<(), String> {
     // A missing CA is reported by the attempt to issue.
     let local = Identity::read_even_if_expired(&ca::node_identity(data_dir)).ok();

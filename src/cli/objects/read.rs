@@ -195,7 +195,7 @@ impl List {
 /// The readers of snapshots and backups have other columns, so they go to standard error, where no script parses them.
 async fn print_readers(client: &Cluster) -> Result<(), Failure> {
     let table = match client.read("operations/readers").await {
-        // The node is older, or the user is confined.
+        // The user is confined or anonymous.
         Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Denied)) => return Ok(()),
         table => String::from_utf8_lossy(&table?).into_owned(),
     };
@@ -219,10 +219,6 @@ pub(crate) async fn select<T>(
         Ok(entries) => BTreeSet::from_iter(entries),
         Err(Error::Refused { code: Code::Invalid, message: Some(message), .. }) => {
             return Err(Failure::Object(message));
-        }
-        // An older node's message about an unknown key cannot be found in `err`.
-        Err(Error::Refused { code: Code::Invalid, .. }) => {
-            return Err(Failure::InvalidArguments("invalid condition: 'list --json' shows the keys"));
         }
         Err(error) => return Err(error.into()),
     };

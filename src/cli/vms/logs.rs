@@ -7,7 +7,7 @@ use blixard_command::failure::{Failure, at};
 use blixard_command::output::{print, stdout_closed};
 use blixard_ninep::linux::open;
 use blixard_text::time::{self, rfc3339};
-use blixard_text::{Code, duration, escaped};
+use blixard_text::{duration, escaped};
 use blixard_util::clock::system_millis;
 use std::io::{self, IsTerminal};
 
@@ -68,12 +68,7 @@ async fn read(client: &Cluster, vm: u64, logs: &Logs) -> Result<Vec<u8>, Failure
     if logs.since.is_none() && !logs.timestamps {
         return Ok(client.read(&format!("vms/{vm}/log")).await?);
     }
-    let timed = match client.read(&format!("vms/{vm}/timed-log")).await {
-        Err(error) if error.code() == Some(Code::NotFound) => {
-            return Err(Failure::InvalidArguments("--since and --timestamps need the nodes to be upgraded first"));
-        }
-        other => other?,
-    };
+    let timed = client.read(&format!("vms/{vm}/timed-log")).await?;
     // These times have one length and one zone, so they compare as text.
     let since = rfc3339(logs.since.unwrap_or(0));
     let lines = timed.split_inclusive(|byte| *byte == b'\n').skip_while(|line| *line < since.as_bytes());

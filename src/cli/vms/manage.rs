@@ -18,7 +18,6 @@ use blixard_command::consent::Question;
 use blixard_command::env_file;
 use blixard_command::failure::Failure;
 use blixard_command::kind;
-use blixard_command::older_nodes;
 use blixard_command::output::{is_interactive, print_error, warn};
 use blixard_command::progress::with_spinner;
 use blixard_command::text::parse_vm;
@@ -95,8 +94,9 @@ impl Set {
         let line = lines_for(&attrs);
         let sets_keys = attrs.iter().any(|word| word.starts_with("ssh-key"));
         let vms = select(client, names, &self.group).await.map_err(nothing_was("changed", names.len()))?;
-        let question =
-            if !self.yes && is_interactive() { dropped_mounts_question(client, &vms, &attrs).await } else { None };
+        // The service would start on an empty directory. The node names the mounts, among the losses.
+        let must_ask = !self.yes && is_interactive() && vms.iter().any(|vm| drops_mounts(vm, &attrs));
+        let question = must_ask.then(|| Question { facts: String::new(), prompt: "Drop?".to_owned() });
         write::confirm_all(client, vms.iter().map(|vm| Write::to_vm(&client.vm(vm.id), &line)), question).await?;
         let targets = vms.iter().map(|vm| Target::new(client.vm(vm.id), vm));
         let orders = targets.map(|target| Order { target, line: line.clone(), reading: Reading::UntilOutcome });
@@ -134,27 +134,12 @@ async fn await_change(reply: Reply, limit: Duration) -> Result<(), Failure> {
     wait::outcome(&reply.vm, &mut reply.call?, Deadline::after(Some(limit))).await
 }
 
-/// The service would start on an empty directory.
-async fn dropped_mounts_question(client: &Cluster, vms: &[view::Vm], attrs: &[String]) -> Option<Question> {
-    let facts = String::from_iter(vms.iter().filter_map(|vm| describe_dropped_mounts(vm, attrs)));
-    if facts.is_empty() {
-        return None;
-    }
-    // A newer node names the mounts itself, among the losses.
-    let facts = if older_nodes::is_older(client).await { facts } else { String::new() };
-    Some(Question { facts, prompt: "Drop?".to_owned() })
-}
-
-fn describe_dropped_mounts(vm: &view::Vm, attrs: &[String]) -> Option<String> {
+fn drops_mounts(vm: &view::Vm, attrs: &[String]) -> bool {
     let given = Vec::from_iter(attrs.iter().filter_map(|word| word.strip_prefix("mount=")));
     let mut dropped = vm.spec.mounts();
     // A mount starts with its volume and its path.
     dropped.retain(|old| !given.iter().any(|new| new.split(':').take(2).eq(old.split(':').take(2))));
-    if given.is_empty() || dropped.is_empty() {
-        return None;
-    }
-    let dropped = blixard_text::one_line(&dropped.join(", ")).to_string();
-    Some(format!("mount= drops {dropped} from {}; mount+= adds to the list.\n", vm.label()))
+    !given.is_empty() && !dropped.is_empty()
 }
 
 impl Delete {

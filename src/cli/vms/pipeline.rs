@@ -7,7 +7,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use std::collections::{BTreeSet, VecDeque};
 
-/// The verbs that await their commit at a time. Each takes an open file and a pending request. Every release allows
+/// The verbs that await their commit at a time. Each takes an open file and a pending request. A node allows
 /// 4,096 pending requests per connection and as many open files per user, but a guest has only 256 files.
 pub(super) const IN_FLIGHT_MAX: usize = 64;
 
@@ -133,13 +133,13 @@ impl Pipeline {
             orders.push(next);
         }
         let opens = orders.into_iter().map(async |order| {
-            let file = CallFile::open(&order.target.vm, order.reading).await;
+            let file = CallFile::open(&order.target.vm, order.reading).await.ok();
             (order, file)
         });
         self.window = join_all(opens).await.into();
     }
 
-    /// Sends the lines before the first VM without a `call` file, or else that VM's line.
+    /// Sends the lines before the first VM whose `call` file did not open, or else that VM's line.
     async fn send_from_window(&mut self) {
         let mut writes = Vec::new();
         while let Some((order, file)) = self.window.pop_front() {
@@ -148,8 +148,8 @@ impl Pipeline {
                     let call = file.write(&order.line).await;
                     order.into_reply(call)
                 }),
-                // A refused open, and `ctl` on an older node, leave their messages in the connection's `err`. A
-                // message there can be matched with its request only while no other is in flight.
+                // The open may have failed only because the window held the user's last files, so it is repeated when
+                // no other is in flight.
                 None if writes.is_empty() => {
                     let call = order.target.vm.call_with(&order.line, order.reading).await;
                     self.replies.push_back(order.into_reply(call));

@@ -10,7 +10,7 @@ use blixard_client::{Cluster, Error, Vm};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print, print_error};
 use blixard_command::warnings::warn_once;
-use blixard_command::{consent, older_nodes, write};
+use blixard_command::{consent, write};
 use blixard_ninep::client::ClientFile;
 use blixard_text::Code;
 use clap::Args;
@@ -66,11 +66,6 @@ impl Up {
     pub(crate) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let spec = SpecFile::at(&self.file.clone().or(self.option.clone()).unwrap_or_default());
         let text = spec.read()?;
-        if older_nodes::is_older(client).await {
-            return Err(Failure::InvalidArguments(
-                "'up' needs the nodes to be upgraded first; use 'apply' and 'update'",
-            ));
-        }
         let attributes = if self.protected { "up=yes protected=yes" } else { "up=yes" };
         let apply = open_apply(client).await?;
         let mut deployment = Deployment { client, spec, text, apply, attributes, deadline: Deadline::NEVER };

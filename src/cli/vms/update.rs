@@ -67,7 +67,7 @@ impl Update {
         Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// The line for `call`. An older node takes it unless it has a newer option.
+    /// The line for `call`.
     fn line(&self) -> String {
         let mut line = "update".to_owned();
         if let Some(image) = &self.image {

@@ -41,7 +41,7 @@ fn way_back(status: &view::Vm, snapshot: &str) -> String {
              blixard rollback {name}"
         );
     }
-    // The node is older, or no version of the VM is known to have worked.
+    // No version of the VM is known to have worked.
     let save =
         if visitors.is_empty() { String::new() } else { format!(" 'blixard snapshot create {name}' saves its data.") };
     let start = if status.state == VmState::Stopped { format!(" && blixard start {name}") } else { String::new() };

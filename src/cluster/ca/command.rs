@@ -40,23 +40,16 @@ pub fn await_next_second() {
     std::thread::sleep(Duration::from_millis(1000 - into_second_ms));
 }
 
-/// The lines to write to `users/NAME/ctl` to revoke one certificate, or else those that this node has issued.
-pub fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<String, CaError> {
+/// The line to write to `users/NAME/ctl` to revoke one certificate.
+pub fn revoke_command(data_dir: &Path, user: &str, serial: &str) -> Result<String, CaError> {
     name::check(user).map_err(CaError::Name)?;
-    let line = |serial: &str| format!("revoke cert={}\n", quote(serial));
-    let issued = Authority::dir(data_dir).issued();
-    if let Some(serial) = serial {
-        let issued = match issued {
-            // Another voter may have issued it, or this node may not be a voter.
-            Err(CaError::Missing(_)) => Vec::new(),
-            issued => issued?,
-        };
-        return expand_serial(&serial.to_lowercase(), user, &issued).map(|serial| line(&serial));
-    }
-    let (now_ms, issued) = (system_millis()?, issued?);
-    let valid = issued.iter().filter(|i| i.name == user && i.purpose == CertPurpose::User.to_string());
-    let lines: String = valid.filter(|i| i.expires_ms > now_ms).map(|i| line(&i.serial)).collect();
-    if lines.is_empty() { Err(CaError::NothingIssued(user.to_owned())) } else { Ok(lines) }
+    let issued = match Authority::dir(data_dir).issued() {
+        // Another voter may have issued it, or this node may not be a voter.
+        Err(CaError::Missing(_)) => Vec::new(),
+        issued => issued?,
+    };
+    let serial = expand_serial(&serial.to_lowercase(), user, &issued)?;
+    Ok(format!("revoke cert={}\n", quote(&serial)))
 }
 
 /// Expands a unique prefix of one of the user's serial numbers. An unknown serial number is accepted if it is complete.

@@ -23,7 +23,6 @@ pub(super) struct IssuedCert {
     pub(super) name: String,
     pub(super) issued: String,
     pub(super) expires: String,
-    pub(super) expires_ms: u64,
 }
 
 impl CaDir {
@@ -74,14 +73,10 @@ impl CaDir {
         let parse = |line: &str| {
             let mut words = line.split(' ').map(str::to_owned);
             let mut next = || words.next();
-            Some(IssuedCert {
-                serial: next()?,
-                purpose: next()?,
-                name: next()?,
-                issued: next()?,
-                expires: next()?,
-                expires_ms: next()?.parse().ok()?,
-            })
+            let cert =
+                IssuedCert { serial: next()?, purpose: next()?, name: next()?, issued: next()?, expires: next()? };
+            // A line that lacks its last word was cut.
+            next().map(|_expires_ms| cert)
         };
         Ok(text.lines().filter_map(parse).collect())
     }

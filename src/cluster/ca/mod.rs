@@ -9,7 +9,7 @@ mod command;
 mod files;
 mod renewal;
 
-pub use command::{await_next_second, issue, list, list_as_json, revoke_commands};
+pub use command::{await_next_second, issue, list, list_as_json, revoke_command};
 pub use renewal::renew_if_due;
 
 use blixard_ninep::identity::IdentityError;
@@ -61,11 +61,6 @@ pub enum CaError {
     /// The user or node name is invalid.
     #[error("{0}")]
     Name(Refusal),
-    /// The user has no unexpired certificate to revoke.
-    #[error(
-        "not found: this node issued no unexpired certificate for user '{0}'; give a SERIAL, or see 'blixard ca list'"
-    )]
-    NothingIssued(String),
     /// The serial number is malformed, or does not identify exactly one of the user's certificates.
     #[error("invalid serial number '{serial}': 'blixard ca list' shows those of '{user}'; a unique prefix is enough")]
     Serial { serial: String, user: String },

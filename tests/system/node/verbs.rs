@@ -1,23 +1,20 @@
-//! The command line's verbs: on sleeping VMs, on many VMs, and across releases.
+//! The command line's verbs: on sleeping VMs, on many VMs, and from the previous release's program.
 
-use super::fixture::{Node, example, images, simulated};
+use super::fixture::{Node, images, simulated};
 use super::launch::{fails, succeeds};
 use super::transcripts::run_with;
 use crate::support::failpoint::Failpoint;
 use crate::support::wait::wait_for;
-use std::path::Path;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_blixard");
 
-/// A node whose data `init` creates.
-fn node_of(init: impl AsRef<Path>, daemon: impl AsRef<Path>, hypervisor: &str) -> Node {
+fn node_of_lab(hypervisor: &str) -> Node {
     let mut node =
         Node::unstarted(&["--name", "alpha", "--hypervisor", hypervisor, "--images", images().to_str().unwrap()]);
-    let mut command = std::process::Command::new(init.as_ref());
+    let mut command = std::process::Command::new(CURRENT);
     let output =
         command.args(["cluster", "init", "lab", "--node", "alpha", "--data"]).arg(node.data()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    node.program = daemon.as_ref().to_owned();
     node.start();
     node
 }
@@ -41,7 +38,7 @@ fn assert_refused_set_wakes_nothing(node: &Node, vm: &str) {
 
 #[test]
 fn each_verb_reports_its_outcome() {
-    run_verbs(&node_of(CURRENT, CURRENT, "simulated"), "verbs.sh", CURRENT);
+    run_verbs(&node_of_lab("simulated"), "verbs.sh", CURRENT);
 }
 
 #[test]
@@ -72,18 +69,6 @@ async fn a_command_takes_more_vms_than_it_may_open_files() {
     assert_eq!(succeeds(&node, "blixard stop --all"), expected);
     succeeds(&node, "blixard delete --all --yes");
     assert_eq!(cluster.vms().await.unwrap(), []);
-}
-
-#[test]
-fn verbs_fall_back_to_ctl_until_the_cluster_is_upgraded() {
-    let node = node_of(CURRENT, example("older"), "simulated");
-    succeeds(&node, "blixard launch tiny web memory=64M");
-    assert!(fails(&node, "echo stop >vms/web/call").contains("not supported"));
-    assert_eq!(succeeds(&node, "blixard stop web; blixard start web"), "web stopped\nweb running\n");
-    assert!(succeeds(&node, "blixard set web cpus=2 2>&1").contains("web needs a restart for cpus=2"));
-    assert!(fails(&node, "blixard delete web").contains("busy"));
-    assert!(fails(&node, "blixard restore-vm saved --trial").contains("--trial needs every node to be upgraded"));
-    assert_eq!(succeeds(&node, "blixard delete --force web; blixard list --json"), "[]\n");
 }
 
 #[test]
@@ -128,12 +113,7 @@ mod soak {
 
     #[test]
     fn the_previous_command_line_works_with_this_node() {
-        run_verbs(&node_of(CURRENT, CURRENT, "simulated"), "verbs.sh", &previous());
-    }
-
-    #[test]
-    fn this_command_line_works_with_the_previous_node() {
-        run_verbs(&node_of(previous(), previous(), "simulated"), "verbs.sh", CURRENT);
+        run_verbs(&node_of_lab("simulated"), "verbs.sh", &previous());
     }
 
     mod guest {
@@ -141,19 +121,10 @@ mod soak {
 
         #[test]
         fn the_previous_command_line_forks_and_wakes_on_this_node() {
-            let node = node_of(CURRENT, CURRENT, "qemu");
+            let node = node_of_lab("qemu");
             run_verbs(&node, "verbs-memory.sh", &previous());
             put_to_sleep(&node, "web");
             assert_eq!(succeeds(&node, &format!("'{}' stop web", previous())), "web stopped\n");
-        }
-
-        #[test]
-        fn this_command_line_forks_and_wakes_on_the_previous_node() {
-            let node = node_of(previous(), previous(), "qemu");
-            run_verbs(&node, "verbs-memory.sh", CURRENT);
-            put_to_sleep(&node, "web");
-            assert_refused_set_wakes_nothing(&node, "web");
-            assert_eq!(succeeds(&node, "blixard stop web"), "web stopped\n");
         }
     }
 }

@@ -13,7 +13,6 @@ use blixard_client::Cluster;
 use blixard_client::internal::{Reading, line};
 use blixard_client::view::{self, ServiceState};
 use blixard_command::failure::Failure;
-use blixard_command::older_nodes;
 use blixard_command::output::warn;
 use blixard_share::protocol::MountSpec;
 use blixard_text::Code;
@@ -104,11 +103,8 @@ impl Share {
         has_started && !was_awaited
     }
 
-    /// Makes the VM's service wait for the share. False in an older cluster, where only the guest records a share.
+    /// Makes the VM's service wait for the share. False if the cluster could not record it.
     async fn record(&self, client: &Cluster, vm: &view::Vm) -> Result<bool, Failure> {
-        if older_nodes::is_older(client).await {
-            return Ok(false);
-        }
         let verb = line("await-share", &[format!("path={}", self.destination.1)]);
         let Err(error) = client.vm(vm.id.to_string()).call_with(&verb, Reading::UntilCommit).await else {
             return Ok(true);
@@ -116,7 +112,7 @@ impl Share {
         if matches!(error.code(), Some(Code::Denied | Code::NotFound)) {
             return Err(error.into());
         }
-        // The share itself needs no quorum, and no newer rules.
+        // The share itself needs no quorum.
         warn(format!("the service waits for this share only after its first mount: {}", Failure::from(error)));
         Ok(false)
     }

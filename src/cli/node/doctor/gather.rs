@@ -1,7 +1,6 @@
 //! Observes the host. Nothing here changes it, resolves a name or sends a packet.
 
 use super::facts::{Clock, Facts, GuestAgent, Iommu, NodeState, Port, Privileged, Program, Tiny};
-use blixard_client::internal::clock_warning;
 use blixard_client::{Cluster, view};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
@@ -211,7 +210,7 @@ async fn clock(status: &view::Node) -> Clock {
     // It reports the kernel's flag, which every time service sets.
     let reply = run("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     let problem = status.problems.iter().find(|problem| problem.part == "clock");
-    let offset_warning = problem.map(|problem| &problem.reason).or(clock_warning(status)).cloned();
+    let offset_warning = problem.map(|problem| problem.reason.clone());
     Clock { is_synchronized: reply.ok().map(|reply| reply.trim_ascii() == b"yes"), offset_warning }
 }
 

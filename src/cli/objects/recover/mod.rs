@@ -149,7 +149,7 @@ impl Recover {
         // The outcome of each VM is reported later, so this needs no call.
         let prepared = Write::verb(directory, &line).prepare(client).await?;
         client.write(&format!("{directory}/ctl"), line + "\n").await?;
-        prepared.report(client, "").await;
+        prepared.report();
         Ok(())
     }
 

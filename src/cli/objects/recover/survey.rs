@@ -6,7 +6,7 @@ use blixard_client::view::{Recovery, RecoveryState};
 use blixard_command::failure::{Failure, at};
 use blixard_ninep::linux::open;
 use blixard_text::columns::Table;
-use blixard_text::{Code, yes_no};
+use blixard_text::yes_no;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -15,12 +15,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn read(client: &Cluster, directory: &str) -> Result<Vec<Recovery>, Failure> {
     let path = format!("{directory}/recovery");
-    let file = match client.ninep().open(&path, open::READ_ONLY).await {
-        Err(error) if error.is_refused_with(Code::NotFound) => {
-            return Err(Failure::Object("this node's release cannot recover VMs; upgrade every node".to_owned()));
-        }
-        opened => opened.map_err(at(&path))?,
-    };
+    let file = client.ninep().open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let mut text = Vec::new();
     loop {
         let part = file.read_some(text.len() as u64, u32::MAX, Some(READ_TIMEOUT)).await.map_err(at(&path))?;

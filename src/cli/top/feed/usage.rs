@@ -82,7 +82,7 @@ async fn read_histories(session: &Session<'_>, files: &[(u64, String)]) -> BTree
     texts.iter().map(|(id, text)| (*id, usage::history(text))).collect()
 }
 
-/// A file that cannot be read counts as empty: its node may be unreachable, or of a release without it.
+/// A file that cannot be read counts as empty: its node may be unreachable.
 async fn read_files(session: &Session<'_>, files: &[(u64, String)]) -> Vec<(u64, String)> {
     let reads = stream::iter(files).map(|(id, path)| async move {
         let text = timeout(READ_TIMEOUT, read_text(session.client, path)).await;
