@@ -6,12 +6,11 @@ use blixard_text::{attrs::quote, size};
 
 use super::download::{Download, reusable_index};
 use super::manifest::{Disk, Manifest, SavedVolume, Volume, backup_name, now, volume_subject};
-use super::operation::{RULES_VOLUME_LIFECYCLE, has_rules};
 use super::save::{ByPlan, cluster_ms, remove_bases};
 use super::store::Store;
 use super::upload::{Upload, write_volume};
 use super::{read, volumes};
-use blixard_command::failure::{Failure, at};
+use blixard_command::failure::Failure;
 
 /// A volume that has been deleted, or has no data yet, needs no backup.
 pub async fn save(client: &Cluster, store: &Store, name: &str, plan: ByPlan<'_>) -> Result<(), Failure> {
@@ -94,14 +93,8 @@ pub async fn restore(
 
 /// Puts a blank volume in the place of one that has no data.
 async fn recreate(client: &Cluster, old: &view::Volume, saved: &SavedVolume) -> Result<(), Failure> {
-    let name = &old.name;
-    if has_rules(client, RULES_VOLUME_LIFECYCLE).await? {
-        let line = format!("name={name} data=restore size={}\n", size::print(old.size.max(saved.size)));
-        return Upload::open(client, "volumes/new").await?.send(line.as_bytes()).await;
-    }
-    let directory = format!("volumes/{name}");
-    client.ninep().remove(&directory).await.map_err(at(&directory))?;
-    create(client, saved, name, Some(&old.owner)).await
+    let line = format!("name={} data=restore size={}\n", old.name, size::print(old.size.max(saved.size)));
+    Upload::open(client, "volumes/new").await?.send(line.as_bytes()).await
 }
 
 async fn create(client: &Cluster, settings: &SavedVolume, name: &str, owner: Option<&str>) -> Result<(), Failure> {

@@ -81,7 +81,7 @@ async fn read_list<T: serde::de::DeserializeOwned>(client: &Cluster, kind: &str)
     }
 }
 
-/// An older release lacks some of the files, and a confined user may not read them.
+/// A confined user lacks some of the files, and an anonymous one may not read them.
 async fn read_optional(client: &Cluster, path: &str) -> Result<Option<Vec<u8>>, Failure> {
     match client.ninep().read_all(path).await {
         Err(error) if error.is_refused_with(Code::NotFound) || error.is_refused_with(Code::Denied) => Ok(None),

@@ -2,7 +2,7 @@
 
 use super::explained;
 use super::manifest::{SavedContainer, SavedVolume};
-use blixard_client::{Cluster, view};
+use blixard_client::Cluster;
 use blixard_command::failure::{Failure, at};
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
@@ -10,14 +10,6 @@ use blixard_text::attrs;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-
-/// The rules numbers from which a cluster has numbered operations, and operations on named volumes.
-const RULES_VOLUMES: u8 = 24;
-pub(super) const RULES_VOLUME_LIFECYCLE: u8 = 25;
-pub(super) const RULES_CALLS: u8 = 26;
-/// From these rules on, a restore takes the last boot of a container, and the set of a VM.
-pub(super) const RULES_SWEEPS: u8 = 27;
-pub(super) const RULES_RISKS: u8 = 28;
 
 pub(super) struct Operation {
     file: ClientFile,
@@ -45,15 +37,6 @@ pub(super) struct Subject {
     #[serde(default)]
     pub identities: BTreeMap<String, String>,
     pub(super) container: Option<SavedContainer>,
-}
-
-/// False until every node has been upgraded to a release with operations.
-pub async fn is_supported(client: &Cluster) -> Result<bool, Failure> {
-    has_rules(client, RULES_VOLUMES).await
-}
-
-pub(super) async fn has_rules(client: &Cluster, wanted: u8) -> Result<bool, Failure> {
-    Ok(client.read_fields::<view::Version>("version").await?.rules >= wanted)
 }
 
 pub fn parse_json<T: DeserializeOwned>(path: &str, bytes: &[u8]) -> Result<T, Failure> {

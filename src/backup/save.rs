@@ -2,7 +2,7 @@
 
 use super::download::{Download, Transfer};
 use super::manifest::{Manifest, Volume, backup_name, now, now_ms, parse_ms};
-use super::operation::{self, Operation, Subject};
+use super::operation::{Operation, Subject};
 use super::store::{IfLocked, Store};
 use super::{RESTORED_CONTAINER, guest_files, interruptible, note, read, request, vms};
 use blixard_client::{Cluster, view};
@@ -161,9 +161,7 @@ async fn save_disks(
     manifest.last_boot = subject.container;
     manifest.version = subject.version.filter(|_| plan.is_some_and(|plan| plan.name.is_some()));
     manifest.efivars = store.add_unless_empty(&read(client, &format!("vms/{id}/efivars")).await?)?;
-    if operation.is_some() {
-        manifest.tpm = store.add_unless_empty(&read(client, &format!("vms/{id}/tpm")).await?)?;
-    }
+    manifest.tpm = store.add_unless_empty(&read(client, &format!("vms/{id}/tpm")).await?)?;
 
     let mut download = Download::open(client, store, format!("vms/{id}/snapshots/{snapshot}/chunks")).await?;
     let mut previous = Manifest::default();
@@ -174,17 +172,14 @@ async fn save_disks(
         previous = store.find_version(manifest.name.as_deref().unwrap_or(id), &version).unwrap_or_default();
     }
     manifest.disk = Some(download.disk(previous.disk.as_ref()).await?);
-    for settings in operation.iter().flat_map(|operation| operation.volumes.clone()) {
+    for settings in operation.volumes.clone() {
         download.send(format_args!("volume {}", settings.name)).await?;
         let previous = previous.volumes.iter().find(|volume| volume.settings.name == settings.name);
         let disk = download.disk(previous.map(|volume| &volume.disk)).await?;
         manifest.volumes.push(Volume { identity: subject.identities.get(&settings.name).cloned(), settings, disk });
     }
     let transfer = download.close();
-    match operation {
-        Some(operation) => operation.finish().await?,
-        None => vms::control(client, id, &format!("remove-snapshot name={snapshot}\n")).await?,
-    }
+    operation.finish().await?;
     Ok((snapshot, transfer))
 }
 
@@ -193,21 +188,12 @@ async fn start(
     id: &str,
     manifest: &Manifest,
     plan: Option<ByPlan<'_>>,
-) -> Result<(Option<Operation>, Subject), Failure> {
+) -> Result<(Operation, Subject), Failure> {
     // A plan retries instead, and so learns at once of a storage that is down.
-    let vm = vms::within(client, id, IDLE_MINUTES_MAX, |vm| vms::is_idle(vm) || plan.is_some()).await?;
-    if operation::is_supported(client).await? {
-        // An older node does not know this attribute, and has no uploads.
-        let uploads = (!manifest.uploads.is_empty()).then_some("yes");
-        let attributes = [("plan", plan.and_then(|plan| plan.name)), ("uploads", uploads)];
-        let (operation, subject) = Operation::start(client, &format!("vms/{id}/save"), "start", &attributes).await?;
-        return Ok((Some(operation), subject));
-    }
-    // Without operations, a backup that fails leaves its snapshot to the next one.
-    remove_snapshots_of_backups(client, &vm).await?;
-    let name = format!("backup-{}", jiff::Timestamp::now().as_millisecond());
-    vms::control(client, id, &format!("snapshot name={name} origin=backup\n")).await?;
-    Ok((None, Subject { snapshot: Some(name), ..Subject::default() }))
+    vms::within(client, id, IDLE_MINUTES_MAX, |vm| vms::is_idle(vm) || plan.is_some()).await?;
+    let uploads = (!manifest.uploads.is_empty()).then_some("yes");
+    let attributes = [("plan", plan.and_then(|plan| plan.name)), ("uploads", uploads)];
+    Operation::start(client, &format!("vms/{id}/save"), "start", &attributes).await
 }
 
 /// The snapshots that plans keep must not stand in the way of a replacement.

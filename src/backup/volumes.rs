@@ -7,7 +7,6 @@ pub(super) async fn find(client: &Cluster, name: &str) -> Result<Option<Volume>,
     client.find(&format!("volumes/{name}")).await
 }
 
-/// An older release gives only the directory.
 pub(super) fn identity(volume: &Volume) -> &str {
     volume.identity.as_ref().unwrap_or(&volume.directory)
 }

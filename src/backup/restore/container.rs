@@ -44,7 +44,7 @@ pub(super) async fn note_other_image(
         return Ok(());
     }
     if vm.next_image_sha256.is_none() {
-        // The cluster has older rules, or the backup does not know its image.
+        // The backup does not know its image.
         note(format!("the VM runs the image that is in the backup, although it has image={image}"));
         return Ok(());
     }

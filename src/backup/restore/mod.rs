@@ -14,7 +14,6 @@ pub use arguments::RestoreVm;
 use crate::catalog::{Catalog, names_a_time};
 use crate::inventory::{Identity, Inventory, find_loss};
 use crate::manifest::subject_of;
-use crate::operation::{RULES_CALLS, has_rules};
 use crate::source::Wanted;
 use crate::store::Store;
 use crate::verify::{check, listing};
@@ -81,18 +80,14 @@ impl RestoreVm {
         }
         let name = self.name.as_deref().map(|name| format!(" name={}", quote(name))).unwrap_or_default();
         let spec = Vec::from_iter(self.attrs.iter().map(|word| quote_attribute(word))).join(" ");
-        // An older node does not know the attribute.
-        let trial = if self.trial { " trial=yes" } else { "" };
+        let trial = yes_no::print(self.trial);
         let replace = yes_no::print(self.replace);
-        let line = format!("backup={} spec={} replace={replace}{name}{trial}\n", quote(backup), quote(&spec));
+        let line = format!("backup={} spec={} replace={replace} trial={trial}{name}\n", quote(backup), quote(&spec));
         crate::request::send(client, &format!("backups/{plan}/restore"), &line, &format!("restoring {backup}")).await
     }
 }
 
 pub async fn run(client: &Cluster, arguments: &RestoreVm) -> Result<(), Failure> {
-    if arguments.trial && !has_rules(client, RULES_CALLS).await? {
-        return Err(Failure::InvalidArguments("--trial needs every node to be upgraded first"));
-    }
     if arguments.plan {
         return arguments.request(client, &arguments.dir.to_string_lossy()).await;
     }

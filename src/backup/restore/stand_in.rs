@@ -1,6 +1,6 @@
 //! Empty images for VMs whose own is missing. A restored disk is complete, and never reads from its image.
 //!
-//! A container needs one only under older rules, or if the saved VM had one.
+//! A container needs one only if its backup does not know its image, as when the saved VM had a stand-in.
 
 use std::collections::BTreeMap;
 

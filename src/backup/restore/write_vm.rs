@@ -4,7 +4,7 @@ use super::arguments::RestoreVm;
 use super::spec::RestoreSpec;
 use super::{container, replace, stand_in};
 use crate::manifest::{Manifest, SavedContainer};
-use crate::operation::{self, Operation, RULES_RISKS, RULES_SWEEPS, has_rules};
+use crate::operation::Operation;
 use crate::save::remove_bases;
 use crate::source::Source;
 use crate::store::{ChunkSet, Store};
@@ -37,41 +37,20 @@ pub(super) async fn restore_vm(
     if arguments.trial {
         spec.make_trial(client, arguments, &manifest).await?;
     }
-    let has_operations = operation::is_supported(client).await?;
     if arguments.replace && manifest.disk.is_none() {
         return Err(Failure::InvalidArguments("--replace needs a backup that has a disk"));
     }
-    if arguments.replace && !has_operations {
-        return Err(Failure::InvalidArguments("--replace needs every node to be upgraded first"));
-    }
-    if !manifest.volumes.is_empty() && !has_operations {
-        return Err(Failure::InvalidArguments("a backup with volumes needs every node to be upgraded first"));
-    }
     let volumes = Vec::from_iter(manifest.volumes.iter().map(|volume| &volume.settings));
     let volumes = serde_json::json!(volumes).to_string();
-    let takes_records = has_rules(client, RULES_SWEEPS).await?;
-    let last_boot = container::last_boot(&manifest).filter(|_| takes_records);
+    let last_boot = container::last_boot(&manifest);
     // A copy is not the VM that a spec file describes.
     let is_copy = arguments.trial || spec.name != manifest.name;
-    let set = manifest.set.clone().filter(|_| takes_records && !is_copy);
+    let set = manifest.set.clone().filter(|_| !is_copy);
     let is_image_given = spec.is_given("image");
     let is_trial = arguments.trial;
-    let may_continue = !is_copy && has_rules(client, RULES_RISKS).await?;
-    let continues = source.predecessor().filter(|_| may_continue).map(|vm| (vm, source.chosen.rank.to_string()));
-    let restore = Restore {
-        client,
-        source,
-        store,
-        backup,
-        manifest,
-        spec,
-        volumes,
-        last_boot,
-        set,
-        continues,
-        has_operations,
-        is_trial,
-    };
+    let continues = source.predecessor().filter(|_| !is_copy).map(|vm| (vm, source.chosen.rank.to_string()));
+    let restore =
+        Restore { client, source, store, backup, manifest, spec, volumes, last_boot, set, continues, is_trial };
     let reserved = if arguments.trial { None } else { restore.reserve_saved_vm(arguments).await? };
     let keeps_disk = reserved.as_ref().is_some_and(|(operation, _)| operation.keeps_disk);
     let is_new = reserved.is_none();
@@ -151,20 +130,19 @@ struct Restore<'c> {
     spec: RestoreSpec,
     /// The settings of the saved volumes, as JSON.
     volumes: String,
-    /// None unless the backup is of a container, and the cluster can keep the version of its image.
+    /// None unless the backup is of a container, and knows the version of its image.
     last_boot: Option<SavedContainer>,
     /// The set that a new VM joins.
     set: Option<String>,
     /// The VM whose history a new VM continues, and the backup's rank.
     continues: Option<(&'c str, String)>,
-    has_operations: bool,
     is_trial: bool,
 }
 
 impl Restore<'_> {
     /// Starts a restore into an existing VM. Returns `None` if the backup is to become a new one.
     async fn reserve_saved_vm(&self, arguments: &RestoreVm) -> Result<Option<(Operation, String)>, Failure> {
-        let Some(disk) = self.manifest.disk.as_ref().filter(|_| self.has_operations) else { return Ok(None) };
+        let Some(disk) = &self.manifest.disk else { return Ok(None) };
         let disk = size::print(disk.bytes);
         let is_chosen_by_name = self.spec.name != self.manifest.name || arguments.replace && arguments.name.is_some();
         let identity = self.manifest.identity.as_deref().filter(|_| !is_chosen_by_name);
@@ -230,11 +208,11 @@ impl Restore<'_> {
     fn verify(&self) -> Result<(), Failure> {
         verify_chunks(self.store, &self.backup, &self.manifest, &mut ChunkSet::default())?;
         let Manifest { image_sha256, disk, instance_id, .. } = &self.manifest;
-        if image_sha256.is_some() && disk.is_some() && (instance_id.is_none() || !self.has_operations) {
+        if image_sha256.is_some() && disk.is_some() && instance_id.is_none() {
             note(
-                "warning: the backup or the cluster is of an older release, so the cloud-init instance id is not restored; \
-                 unless the disk returns to its own VM, cloud-init runs write_files and runcmd again, and replaces the \
-                 SSH host keys",
+                "warning: the backup is of an older release, so the cloud-init instance id is not restored; unless the \
+                 disk returns to its own VM, cloud-init runs write_files and runcmd again, and replaces the SSH host \
+                 keys",
             );
         }
         Ok(())
@@ -313,11 +291,8 @@ impl Restore<'_> {
         Ok(ImageChoice::InSpec)
     }
 
-    async fn new_vm(&self, image: &ImageChoice) -> Result<(Option<Operation>, String), Failure> {
+    async fn new_vm(&self, image: &ImageChoice) -> Result<(Operation, String), Failure> {
         let spec = self.spec.line();
-        if !self.has_operations {
-            return Ok((None, self.client.create("vms", &spec).await?));
-        }
         let container = self.last_boot_as_json();
         let switches_image = container.is_some() && matches!(image, ImageChoice::InSpec);
         let attributes = [
@@ -334,7 +309,7 @@ impl Restore<'_> {
             ("trial", self.is_trial.then_some("yes")),
         ];
         let (operation, subject) = Operation::start(self.client, RESTORE_FILE, "create", &attributes).await?;
-        Ok((Some(operation), subject.vm.to_string()))
+        Ok((operation, subject.vm.to_string()))
     }
 
     async fn finish(&self, operation: Operation) -> Result<(), Failure> {
@@ -342,15 +317,10 @@ impl Restore<'_> {
         operation.finish().await
     }
 
-    async fn complete(&self, operation: Option<Operation>, id: &str) -> Result<(), Failure> {
+    async fn complete(&self, operation: Operation, id: &str) -> Result<(), Failure> {
         write_userdata(self.client, self.store, &self.manifest, id).await?;
         write_disk(self.client, self.store, &self.manifest, id).await?;
-        match (operation, &self.spec.name) {
-            (Some(operation), _) => self.finish(operation).await,
-            // The name comes last, so that a restore that was killed cannot be mistaken for the VM.
-            (None, Some(name)) => vms::control(self.client, id, &format!("set name={name}\n")).await,
-            (None, None) => Ok(()),
-        }
+        self.finish(operation).await
     }
 }
 

@@ -4,7 +4,6 @@ use super::launch_words::{LaunchWords, NewVm};
 use super::parse_duration;
 use super::wait::{self, Deadline};
 use crate::{image, local_files, userdata};
-use blixard_backup::operation::is_supported;
 use blixard_client::internal::line;
 use blixard_client::view::{self, VmState};
 use blixard_client::{Cluster, Vm};
@@ -93,7 +92,7 @@ pub(super) async fn create_and_start(client: &Cluster, launch: &Launch, new: &Ne
     let image: view::Image = client.view(&format!("images/{}", new.image)).await.unwrap_or_default();
     let is_iso = image.format.as_deref() == Some("iso");
     // Most installers use no serial console.
-    if is_iso && new.values("display").is_empty() && is_supported(client).await.unwrap_or_default() {
+    if is_iso && new.values("display").is_empty() {
         spec.insert_str(0, "display=vnc ");
     }
     let userdata = launch.userdata.as_deref().map(|path| read_userdata(launch, new, path)).transpose()?;

@@ -53,14 +53,13 @@ static RESTORE_VERBS: &[Verb] = &[
     },
 ];
 
-/// An older program saves only `spec`, and its backup could not be restored.
+/// A program that saves only `spec` would make a backup that cannot be restored.
 fn check_no_uploads(request: &RequestContext<'_>) -> Result<(), Refusal> {
     if render::vm(request)?.spec.service.files.iter().all(|file| file.upload.is_none()) {
         return Ok(());
     }
     Err(Refusal::invalid(
-        "invalid backup: it would lack the VM's uploaded files; upgrade the blixard command, or save the VM's 'files' \
-         and add uploads=yes",
+        "invalid backup: it would lack the VM's uploaded files; save the VM's 'files' too, and add uploads=yes",
     ))
 }
 
