@@ -55,7 +55,6 @@ use blixard_engine_state::NodeId;
 use core::log_index::LogIndexCache;
 use core::server::Extension;
 use jobs::explain::ExplainCache;
-use jobs::followers::Followers;
 use std::path::PathBuf;
 use std::sync::Arc;
 use vms::exec::ExecSessions;
@@ -73,7 +72,6 @@ impl Server {
             Arc::new(dump::Readers::new()),
             Arc::new(dump::Supplies::default()),
             Arc::new(ExplainCache::default()),
-            Arc::new(Followers::default()),
             Arc::new(LogIndexCache::default()),
             Arc::new(history::QuerySlots::default()),
             Arc::new(metrics::ScrapeSlots::default()),

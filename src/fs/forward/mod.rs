@@ -264,10 +264,6 @@ impl ForwardedFile {
 
     /// Passes on a request that does not use the cursor.
     async fn query(&self, request: StreamRequest, count: usize) -> Result<Bytes, Refusal> {
-        // A node with older rules would take it for an ordinary read.
-        if !self.open.server.state().rules().forwards_stream_queries() {
-            return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
-        }
         if request == StreamRequest::SizeEstimate && !self.node.is_live() {
             return Err(Refusal::new(Code::HostDown, format!("node '{}' is lost or down", self.node.name)));
         }

@@ -21,7 +21,7 @@ pub(super) struct SeekableStream(Arc<Shared>);
 struct Shared {
     handle: Arc<dyn Handle>,
     growing: Option<Arc<MeasuredStream>>,
-    /// `None` if the stream is on an older node, which cannot measure it.
+    /// `None` if it could not be measured. Reads in order may still work then, or report the cause.
     first_size: OnceCell<Option<u64>>,
     /// There has been a write since the last read.
     written: AtomicBool,

@@ -164,9 +164,6 @@ impl AttemptOutput {
 
     async fn node_of_earlier(&self, attempt: u64) -> Result<NodeId, Refusal> {
         let state = self.open.server.state();
-        if !state.rules().keeps_earlier_attempts() {
-            return Err(self.not_kept(attempt));
-        }
         let node = match state.jobs.get(self.id()) {
             Some(job) => job.node_of_attempt(attempt),
             None => {
@@ -183,8 +180,8 @@ impl AttemptOutput {
 
     fn open_remote(&self, node: NodeId, attempt: u64) -> Result<Arc<dyn Handle>, Refusal> {
         let (state, name) = (self.open.server.state(), self.which.name());
-        // The other node may be at the next attempt by the time of the read. An older node has only its latest.
-        let can_name_attempt = state.rules().keeps_earlier_attempts() && has_directory(self.id(), attempt);
+        // The other node may be at the next attempt by the time of the read.
+        let can_name_attempt = has_directory(self.id(), attempt);
         let file = if can_name_attempt { format!("attempts/{attempt}/{name}") } else { name.to_owned() };
         forward::open_job_file(&self.open.request(&state), node, &file, self.mode)
     }

@@ -9,7 +9,6 @@ mod attrs;
 mod evicted;
 pub(super) mod explain;
 mod files;
-pub(super) mod followers;
 mod input;
 mod killed;
 mod output;
@@ -150,7 +149,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 6,
         name: "events",
-        content: FileContent::Stream(followers::open_events, Some(Permission::Read)),
+        content: FileContent::Stream(events::open_job, Some(Permission::Read)),
         behaviour: Behaviour::EVENTS,
         readers: Readers::ANYONE.whole_for(Readers::OWNER).and_guests(),
         help: "its past events, then live ones",

@@ -2,7 +2,6 @@
 
 use super::array_output::ArrayOutput;
 use super::attempt_output::{AttemptOutput, Wanted};
-use super::followers::is_follower;
 use super::output::Output;
 use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::streams;
@@ -37,7 +36,7 @@ pub(crate) fn output(
     }
     let wanted = if request.member != 0 {
         Wanted::Number(request.member)
-    } else if request.caller.authenticated_by == AUTH_BY_NODE || is_follower(request)? {
+    } else if request.caller.authenticated_by == AUTH_BY_NODE {
         // A node that forwards a read decides for its own caller how the file ends.
         Wanted::Latest
     } else {

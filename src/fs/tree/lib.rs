@@ -232,7 +232,7 @@ pub struct OpenedFile {
 }
 
 /// A read at this offset asks whether a job's output has ended, and gets [`COMPLETE_REPLY`] if so. Other
-/// [`Sizing::Growing`] streams and older nodes take it for a [`StreamRequest::SizeEstimate`].
+/// [`Sizing::Growing`] streams take it for a [`StreamRequest::SizeEstimate`].
 pub const COMPLETE_OFFSET: u64 = (0xB3 << 56) | 1;
 pub const COMPLETE_REPLY: &[u8] = b"yes";
 

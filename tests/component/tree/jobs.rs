@@ -346,13 +346,6 @@ async fn out_fails_at_its_end_if_a_retry_follows() {
     assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, first);
     assert_eq!(text(&*open("jobs/1/attempts/1/out", READ)).await, first);
 
-    let events = open("jobs/1/events", READ);
-    read_next(&*events).await;
-    assert_eq!(text(&*open("jobs/1/out", READ)).await, first, "as an older `run --follow` reads it");
-    let waiting = events.read(0, 100);
-    assert_eq!(read_all(&*open("jobs/1/out", READ)).await.unwrap_err().code, Code::Stale, "beside a `cat events`");
-    drop((waiting, events));
-
     cluster.write("jobs/1/ctl", "cancel").await.unwrap();
     assert_eq!(text(&*open("jobs/1/out", READ)).await, first);
     assert_eq!(read_all(&*out).await.unwrap_err().code, Code::Stale, "an open file keeps failing");
