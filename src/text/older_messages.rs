@@ -1,12 +1,10 @@
-//! Recognises the messages of released nodes, which stated some facts only in their wording.
+//! Recognises the messages in the stored data of earlier releases, which stated some facts only in their wording.
 //!
-//! No other module may decide by the wording of Blixard's own messages. Released nodes no longer change theirs, so
-//! these tests stay true. A new decision needs a field or a type instead.
+//! No other module may decide by the wording of Blixard's own messages. Stored messages no longer change, so these
+//! tests stay true. A new decision needs a field or a type instead.
 
-use crate::Code;
-
-// The prefixes of a VM's conditions. A prefix survives the truncation of its message. This release writes them too,
-// because older nodes read them and older rules store nothing else, so never reword one.
+// The prefixes of a VM's conditions. A prefix survives the truncation of its message. Stored logs and states have
+// them, and rules before 27 stored nothing else, so never reword one.
 pub const RECORD_UNREADABLE: &str = "its record cannot be read: ";
 pub const ADOPTION_FAILED: &str = "its process cannot be adopted: ";
 pub const PAUSE_FAILED: &str = "it cannot be paused yet: ";
@@ -65,50 +63,9 @@ pub fn is_full_file_system(error: &str) -> bool {
     error.strip_prefix(WRITE_FAILED).is_some_and(|cause| cause.starts_with(FILE_SYSTEM_FULL))
 }
 
-/// True if a stopped VM's `error` says that its node had to kill it.
-pub fn is_kill(error: &str) -> bool {
-    error.starts_with("killed ")
-}
-
-/// True if a VM's `disk-job-error` is that of a new snapshot.
-pub fn is_snapshot_failure(error: &str) -> bool {
-    error.starts_with("taking")
-}
-
-/// True if a VM's `disk-job-error` is that of a revert.
-pub fn is_revert_failure(error: &str) -> bool {
-    error.starts_with("reverting")
-}
-
-/// True if a volume's `error` is that of the merge of a layer.
-pub fn is_merge_failure(error: &str) -> bool {
-    error.starts_with("merging")
-}
-
-/// True if a VM's `devices` says that the work on a volume makes no progress.
-pub fn is_stalled_volume(progress: &str) -> bool {
-    progress.ends_with("; retrying")
-}
-
-/// True if a VM's `ssh-keys` says that the guest did not get its keys.
-pub fn is_ssh_keys_failure(outcome: &str) -> bool {
-    outcome.starts_with("failed")
-}
-
-/// True if a node's warning is about its clock.
-pub fn is_clock_warning(warning: &str) -> bool {
-    warning.contains("host's clock")
-}
-
 /// True if the problem of a node's part `disk` is that of the shared storage, and not of the data directory.
 pub fn is_shared_storage_problem(reason: &str) -> bool {
     reason.starts_with("the shared storage")
-}
-
-/// True if this message of `err` may be that of a request that failed with `errno`. Any message fits an errno that is
-/// unknown or has no keyword.
-pub fn fits_errno(message: &str, errno: i32) -> bool {
-    Code::from_errno(errno).is_none_or(|code| message.contains(code.keyword()))
 }
 
 #[cfg(test)]
@@ -144,14 +101,5 @@ mod tests {
         for error in stored {
             assert!(!is_condition(error), "{error}");
         }
-    }
-
-    #[test]
-    fn a_message_fits_the_errno_whose_keyword_it_has() {
-        let message = "vm 7 was not found";
-        assert!(fits_errno(message, Code::NotFound.errno()));
-        assert!(!fits_errno(message, Code::Busy.errno()));
-        assert!(fits_errno(message, Code::Again.errno()), "it has no keyword");
-        assert!(fits_errno(message, i32::MAX), "it is unknown");
     }
 }

@@ -130,20 +130,6 @@ impl Code {
             Code::OverQuota => (122, "EDQUOT", "Disk quota exceeded"),
         }
     }
-
-    /// The keyword that a line of `/err` with this code must contain, or empty if there is none. Released clients find
-    /// the message for an errno by it. `/err` itself adds that of [`Code::Busy`], which suits few sentences.
-    pub fn keyword(self) -> &'static str {
-        match self {
-            Code::Invalid => "invalid",
-            Code::NotFound => "not found",
-            Code::Exists => "exists",
-            Code::Denied | Code::NotPermitted => "permission",
-            Code::Busy => "busy",
-            Code::OverQuota => "quota",
-            _ => "",
-        }
-    }
 }
 
 /// An errno and a message that states the problem and the remedy.

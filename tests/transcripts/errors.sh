@@ -13,10 +13,10 @@ $ fails blixard exec k1 true; fails blixard delete p
 blixard: VM k1 is stopped; start it with 'blixard start k1'
 blixard: VM p is protected; lift that with 'blixard set p protect=no'
 
-# The tree states it as a write. Released clients look for the errno's keyword in err.
+# The tree states it as a write.
 $ fails echo delete > vms/2/ctl; tail -n 1 err
 ...Device or resource busy
-...Z busy: VM p is protected; lift that with 'echo set protect=no > vms/p/ctl'
+...Z VM p is protected; lift that with 'echo set protect=no > vms/p/ctl'
 $ tail -n 1 errors
 {"time":"...Z","errno":"EBUSY","message":"VM p is protected; lift that with 'echo set protect=no > vms/p/ctl'","subject":{"path":"vms/2","name":"p"},"parts":[{"text":"VM "},{"vm":{"id":2,"name":"p"}},{"text":" is protected; lift that with "},{"write":{"path":"vms/p/ctl","line":"set protect=no"}}],"own":...}
 $ echo set protect=no > vms/p/ctl; blixard delete p > /dev/null; fails test -e vms/2

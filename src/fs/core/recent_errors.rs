@@ -3,7 +3,7 @@
 use crate::access::per_user::PerUser;
 use blixard_fs_tree::Caller;
 use blixard_text::error_record::{ErrorRecord, Subject};
-use blixard_text::{Code, Refusal, time::rfc3339};
+use blixard_text::{Refusal, time::rfc3339};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,7 +25,6 @@ struct UserErrors {
 struct RecentError {
     /// Empty if the frontend does not identify it.
     connection: String,
-    code: Code,
     record: ErrorRecord,
 }
 
@@ -53,11 +52,7 @@ impl RecentErrors {
         }
         let errno = refusal.code.errno_name().to_owned();
         let record = ErrorRecord { time, errno, message, subject, parts, own: false };
-        user_errors.errors.push_back(Arc::new(RecentError {
-            connection: caller.from.clone(),
-            code: refusal.code,
-            record,
-        }));
+        user_errors.errors.push_back(Arc::new(RecentError { connection: caller.from.clone(), record }));
     }
 
     /// Drops the errors of a deleted user, so that a new user with the same name does not see them.
@@ -75,10 +70,7 @@ impl RecentErrors {
         let mut text = String::new();
         for error in errors {
             let ErrorRecord { time, message, .. } = &error.record;
-            // Released clients find the message for EBUSY by this word.
-            let lacks_keyword = error.code == Code::Busy && !message.contains(Code::Busy.keyword());
-            let label = if lacks_keyword { "busy: " } else { "" };
-            text += &format!("{time} {label}{message}\n");
+            text += &format!("{time} {message}\n");
         }
         text
     }
@@ -168,16 +160,6 @@ mod tests {
         let lines = |from| errors.text_for(&ann(from)).lines().map(|line| line[25..].to_owned()).collect::<Vec<_>>();
         assert_eq!((lines("pid:1"), lines("pid:2")), (vec!["to pid:1".to_owned()], vec!["to pid:2".to_owned()]));
         assert_eq!((lines("").len(), lines("pid:3").len()), (3, 3), "a connection without errors sees all");
-    }
-
-    #[test]
-    fn only_err_adds_the_keyword_of_ebusy() {
-        let (errors, caller) = (RecentErrors::default(), Caller::default());
-        errors.record(&caller, None, &Refusal::busy("it is stopped"), Some(0));
-        errors.record(&caller, None, &Refusal::busy("it is busy"), Some(0));
-        let lines = Vec::from_iter(errors.text_for(&caller).lines().map(|line| line[25..].to_owned()));
-        assert_eq!(lines, ["busy: it is stopped", "it is busy"]);
-        assert!(errors.records_for(&caller).contains(r#""errno":"EBUSY","message":"it is stopped""#));
     }
 
     #[test]

@@ -1,26 +1,20 @@
 //! Recovers the server's message for a refused request. 9P2000.L itself carries only an errno.
 
 use super::{Client, ClientError};
+use blixard_text::Code;
 use blixard_text::error_record::ErrorRecord;
-use blixard_text::{Code, older_messages};
 
 /// The user's recent errors at one moment, a line each and newest last.
 #[derive(Default)]
 pub struct ErrorLog {
     text: String,
-    /// False for `err`, which is all that an older node has.
-    has_records: bool,
 }
 
 impl ErrorLog {
     pub async fn read(client: &Client) -> ErrorLog {
-        let (bytes, has_records) = match client.read_all("errors").await {
-            Ok(bytes) => (bytes, true),
-            // A server with neither file reports errnos only.
-            Err(ClientError::Refused { .. }) => (client.read_all("err").await.unwrap_or_default(), false),
-            Err(_connection_failed) => return ErrorLog::default(),
-        };
-        ErrorLog { text: String::from_utf8_lossy(&bytes).into_owned(), has_records }
+        // A server without the file, such as a guest's agent, reports errnos only.
+        let bytes = client.read_all("errors").await.unwrap_or_default();
+        ErrorLog { text: String::from_utf8_lossy(&bytes).into_owned() }
     }
 
     /// The record of an error at this path whose message is known already.
@@ -47,17 +41,12 @@ impl ErrorLog {
 pub async fn explain(client: &Client, path: &str, error: ClientError, before: &ErrorLog) -> ClientError {
     let ClientError::Refused { errno } = error else { return error };
     let now = ErrorLog::read(client).await;
-    let new_lines = now.since(before);
-    let explained = if now.has_records {
-        find_record(errno, path, new_lines).map(|record| ClientError::Explained {
-            errno,
-            message: record.message.clone(),
-            record: Some(Box::new(record)),
-        })
-    } else {
-        find_older_message(errno, new_lines).map(|message| ClientError::explained(errno, message))
-    };
-    explained.unwrap_or(error)
+    match find_record(errno, path, now.since(before)) {
+        Some(record) => {
+            ClientError::Explained { errno, message: record.message.clone(), record: Some(Box::new(record)) }
+        }
+        None => error,
+    }
 }
 
 /// The user's other programs, and other requests on this connection, may have failed meanwhile.
@@ -79,27 +68,12 @@ fn may_concern(record: &ErrorRecord, path: &str) -> bool {
     record.subject.as_ref().is_none_or(|subject| subject.may_have(path))
 }
 
-/// The newest line of `err` that fits the errno, without its time.
-fn find_older_message(errno: i32, lines: &str) -> Option<&str> {
-    for line in lines.lines().rev() {
-        // A server may omit the time.
-        let message = match line.split_once(' ') {
-            Some((time, message)) if time.ends_with('Z') => message,
-            _ => line,
-        };
-        if !message.is_empty() && older_messages::fits_errno(message, errno) {
-            return Some(message);
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn log(text: &str) -> ErrorLog {
-        ErrorLog { text: text.to_owned(), has_records: false }
+        ErrorLog { text: text.to_owned() }
     }
 
     fn line(errno: &str, subject: &str, own: bool) -> String {
@@ -136,17 +110,10 @@ mod tests {
     }
 
     #[test]
-    fn an_older_nodes_message_is_chosen_by_its_keyword() {
-        let before = log("2026-01-01T00:00:00.000Z busy with something\n");
-        let now = log(&format!(
-            "{}2026-01-01T00:00:01.000Z vm 7 was not found\n2026-01-01T00:00:02.000Z invalid verb 'fly'\n",
-            before.text
-        ));
-        let message = |code: Code| find_older_message(code.errno(), now.since(&before));
-        assert_eq!(message(Code::NotFound), Some("vm 7 was not found"));
-        assert_eq!(message(Code::Invalid), Some("invalid verb 'fly'"));
-        assert_eq!(message(Code::Busy), None, "that message predates the command");
-        assert_eq!(find_older_message(Code::Busy.errno(), before.since(&log(""))), Some("busy with something"));
-        assert_eq!(find_older_message(Code::Busy.errno(), before.since(&before)), None);
+    fn only_the_lines_after_the_earlier_log_are_new() {
+        let before = log("a\nb\n");
+        assert_eq!(log("a\nb\nc\n").since(&before).trim(), "c");
+        assert_eq!(log("b\nc\n").since(&before).trim(), "c", "the oldest line was dropped");
+        assert_eq!(before.since(&before), "");
     }
 }

@@ -306,7 +306,7 @@ fn tcreate_is_refused() {
             (0x0020_0000, "Special"),
         ] {
             raw.assert_fails(&create(1, "x", perm), EPERM);
-            let message = server.toy.errors.lock().unwrap().last().unwrap().1.clone();
+            let message = server.toy.errors.lock().unwrap().last().unwrap().1.message.clone();
             assert_eq!(message, format!("not permitted: {kind} x"));
         }
         raw.assert_fails(&create(2, "x", 0o644), ENOTDIR);

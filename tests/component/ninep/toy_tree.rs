@@ -10,6 +10,7 @@
 //!     /panic                  panics when read
 //!     /dir/sub/leaf           a nested file
 //!     /link -> dir            a symbolic link
+//!     /err /errors            the refusals as text and as records; `errors` is not listed
 //!     /many/0 .. /many/4999   a large directory
 
 use blixard::fs::tree::{
@@ -60,8 +61,10 @@ const NODES: &[Node] = &[
     node(16, 10, "up", FileKind::Link, 0o777),
 ];
 
-/// The messages recorded for `/err`, each with its caller's uid.
-pub type ErrorLog = Arc<Mutex<Vec<(Option<u32>, String)>>>;
+const ERRORS_ID: u64 = 18;
+
+/// The refusals recorded for `/err`, each with its caller's uid.
+pub type ErrorLog = Arc<Mutex<Vec<(Option<u32>, Refusal)>>>;
 
 /// The tree, with counters for tests to inspect.
 #[derive(Default)]
@@ -95,6 +98,9 @@ impl ToyTree {
         if (MANY_FIRST_ID..MANY_FIRST_ID + MANY_COUNT).contains(&place.0) {
             return Some((FileKind::File, 0o444, 14));
         }
+        if place.0 == ERRORS_ID {
+            return Some((FileKind::File, 0o444, 1));
+        }
         NODES.iter().find(|n| n.id == place.0).map(|n| (n.kind, n.mode, n.parent))
     }
 
@@ -104,10 +110,21 @@ impl ToyTree {
             3 => big(),
             12 => b"leaf\n".to_vec(),
             15 => self.errors.lock().unwrap().iter().map(|(_, s)| format!("{s}\n")).collect::<String>().into_bytes(),
+            ERRORS_ID => {
+                let errors = self.errors.lock().unwrap();
+                errors.iter().enumerate().flat_map(|(time, (_, refusal))| record(time, refusal)).collect()
+            }
             p if p >= MANY_FIRST_ID => format!("{}\n", p - MANY_FIRST_ID).into_bytes(),
             _ => Vec::new(),
         }
     }
+}
+
+/// A line of `/errors`.
+fn record(time: usize, refusal: &Refusal) -> Vec<u8> {
+    let (errno, message) = (refusal.code.errno_name(), &refusal.message);
+    let record = serde_json::json!({ "time": time.to_string(), "errno": errno, "message": message, "own": true });
+    format!("{record}\n").into_bytes()
 }
 
 /// The contents of `/big`.
@@ -140,6 +157,9 @@ impl Tree for ToyTree {
         if dir.0 == 14 {
             let number = name.parse().ok().filter(|n: &u64| *n < MANY_COUNT && n.to_string() == name);
             return number.map(|n| QidPath(MANY_FIRST_ID + n)).ok_or_else(gone);
+        }
+        if dir.0 == 1 && name == "errors" {
+            return Ok(QidPath(ERRORS_ID));
         }
         let found = NODES.iter().find(|n| n.parent == dir.0 && n.name == name);
         found.map(|n| QidPath(n.id)).ok_or_else(gone)
@@ -240,7 +260,7 @@ impl Tree for ToyTree {
     }
 
     fn record_error(&self, caller: &Caller, refusal: &Refusal) {
-        self.errors.lock().unwrap().push((caller.uid, refusal.message.clone()));
+        self.errors.lock().unwrap().push((caller.uid, refusal.clone()));
     }
 }
 
@@ -325,7 +345,7 @@ impl Handle for ToyHandle {
             _ => {
                 let text = String::from_utf8_lossy(&data).trim_end().to_owned();
                 let refusal = Refusal::new(Code::Invalid, format!("invalid command '{text}': only ok is known"));
-                self.errors.lock().unwrap().push((self.caller.uid, refusal.message.clone()));
+                self.errors.lock().unwrap().push((self.caller.uid, refusal.clone()));
                 Completion::Now(Err(refusal))
             }
         }

@@ -415,7 +415,7 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
 async fn a_refusal_names_only_the_vms_that_its_reader_sees() {
     let cluster = populated().await;
     let refusal = Refusal::busy(Message::join([1, 2, 3].map(Message::vm), " and "));
-    for (uid, expected) in [(0, "busy: web and 2 and anns\n"), (1003, "busy: web and 2 and 3\n")] {
+    for (uid, expected) in [(0, "web and 2 and anns\n"), (1003, "web and 2 and 3\n")] {
         let caller = cluster.caller(uid);
         cluster.server.record_error(&caller, &refusal);
         let read = async |path| {

@@ -89,13 +89,12 @@ fn prod_in(mut cluster: Cluster, changes: WorkspaceChanges) -> Cluster {
 }
 
 impl Cluster {
-    /// Submits a verb. Checks that a refusal is well worded and changes nothing, and that the archive has exactly the
+    /// Submits a verb. Checks that a refusal changes nothing, and that the archive has exactly the
     /// blobs that are in use.
     fn tofu(&mut self, by: &str, verb: TofuVerb) -> Result<Reply, Code> {
         let before = self.state.workspaces.clone();
         let result = self.submit(user(by), tofu(verb));
-        if let Err(refusal) = &result {
-            assert!(refusal.code == Code::Busy || refusal.message.contains(refusal.code.keyword()), "{refusal}");
+        if result.is_err() {
             assert_eq!(self.state.workspaces, before);
         }
         let in_use: BTreeSet<u64> = self.state.workspaces.iter().flat_map(|workspace| workspace.blobs()).collect();

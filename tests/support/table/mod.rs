@@ -195,21 +195,17 @@ fn check_deleted(client: &mut impl Client, file: &str, data: &str) -> Result<(),
     if errno != Code::NotFound.errno() {
         return Err(format!("errno {errno}: {message:?}"));
     }
-    check_err_file(client, &before, Code::NotFound, "")
+    check_err_file(client, &before, "")
 }
 
 /// Checks that the message was newly added to `/err`.
-fn check_err_file(client: &mut impl Client, before: &[u8], code: Code, expected_text: &str) -> Result<(), String> {
+fn check_err_file(client: &mut impl Client, before: &[u8], expected_text: &str) -> Result<(), String> {
     let err = client.read(b"err").unwrap();
     if err == before {
         return Err("/err has no new entry".to_owned());
     }
     let err = String::from_utf8(err).unwrap();
     let line = err.lines().last().unwrap_or_default();
-    // Released clients find the message for an errno by its keyword.
-    if !line.contains(code.keyword()) {
-        return Err(format!("/err: '{line}' lacks the errno keyword '{}'", code.keyword()));
-    }
     check_message(line, expected_text).map_err(|reason| format!("/err: {reason}"))
 }
 
@@ -239,7 +235,7 @@ fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> 
         check_message(message, &expected_text)?;
     }
     if case.in_err_file {
-        check_err_file(client, &before, code, &expected_text)?;
+        check_err_file(client, &before, &expected_text)?;
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ web   alpha  8080:80
 $ blixard set web protect=yes; here="1s|^|set +e; cd $PWD; |"
 $ follow troubleshooting.md#a-write-fails-with-only-an-errno; cat $SCRATCH/output; here=
 ...: echo: write error: Device or resource busy
-2...Z busy: VM web is protected; lift that with 'echo set protect=no > vms/web/ctl'
+2...Z VM web is protected; lift that with 'echo set protect=no > vms/web/ctl'
 $ blixard set web protect=no; follow troubleshooting.md#permission-is-denied; cat $SCRATCH/output
 user root
 role admin
