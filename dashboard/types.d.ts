@@ -37,10 +37,8 @@ interface VerbCommand extends Command {
   object: string;
 }
 
-/** What has become of a verb that has not failed. */
+/** The reply to a verb that is done. */
 interface Reply {
-  /** False if it is only known to be committed. */
-  isDone: boolean;
   /** The path of a new object. */
   created?: string;
   warnings: string[];

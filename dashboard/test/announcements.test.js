@@ -25,13 +25,13 @@ test("a failure stays until its task has another outcome", () => {
   announcements.set([]);
   announce("Start: a", ["no room"], true);
   announce("Start: b", ["no room"], true);
-  announceReply("Start: a", { isDone: true, warnings: [] });
+  announceReply("Start: a", { warnings: [] });
   assert.deepEqual(titlesAfter(3600), ["Start: b"]);
 });
 
 test("the failure of a form outlasts other tasks with its title", () => {
   announcements.set([]);
   announceFailureOfForm("Stop 2 VMs", ["a: its node is lost"]);
-  announceReply("Stop 2 VMs", { isDone: true, warnings: [] });
+  announceReply("Stop 2 VMs", { warnings: [] });
   assert.deepEqual(titlesAfter(3600), ["Stop 2 VMs"]);
 });

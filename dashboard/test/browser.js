@@ -34,7 +34,6 @@ const longSteps = [
   appearance.everyPageIsAccessibleAndFits,
   calls.waitingCallsLeaveThePageUsable,
   calls.stopSleepingVm,
-  calls.verbsFallBackToCtl,
 ];
 
 await runSteps([

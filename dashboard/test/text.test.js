@@ -176,9 +176,8 @@ test("pasted lines become variables", () => {
 });
 
 test("only a reply with `done` is a success", () => {
-  const done = { isDone: true, created: "vms/7", warnings: ["a b", "c"] };
+  const done = { created: "vms/7", warnings: ["a b", "c"] };
   assert.deepEqual(parseReply("created vms/7\nwarning a b\nwarning c\ndone\n"), done);
-  assert.equal(parseReply("failed EOPNOTSUPP upgrade first\n"), undefined);
   assert.throws(() => parseReply("operation 1\nfailed EIO not done\n"), new CallFailure("not done"));
   for (const text of ["", "operation 1\n", "unknown done\n"]) assert.throws(() => parseReply(text), /is unknown/);
 });

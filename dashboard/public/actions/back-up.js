@@ -7,7 +7,7 @@ import { announce } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { vmName } from "../ui/format.js";
 import { h } from "../vendor/preact.js";
-import { FormProgress, requestInBackground, requestOfOlderNode, worksInBackground } from "./plan-request.js";
+import { FormProgress, requestInBackground } from "./plan-request.js";
 
 /** @param {{vm: Fields, plans: string[]}} props */
 export function BackUpDialog({ vm, plans }) {
@@ -31,10 +31,8 @@ function saveStep(vm, plan) {
     activity: "Backing up",
     isOnNode: true,
     progress: h(FormProgress, { progress }),
-    run: async (signal) => {
-      const { notes } = await worksInBackground(plan)
-        ? await requestInBackground(plan, command, progress)
-        : await requestOfOlderNode(command, signal);
+    run: async () => {
+      const { notes } = await requestInBackground(plan, command, progress);
       announce(`${vmName(vm)} is backed up`, notes);
     },
   };

@@ -90,7 +90,7 @@ function BulkDialog({ verb, selected }) {
       throw new Error(errors.filter(Boolean).join("\n"));
     }
     const warnings = [...new Set(replies.flatMap((reply) => reply.warnings))];
-    announceReply(title, { isDone: replies.every(({ isDone }) => isDone), warnings });
+    announceReply(title, { warnings });
   };
   const shell = shellLine([verb, ...vms.map(vmWord)]);
   return h(FormDialog, {

@@ -5,8 +5,7 @@ import { FormDialog } from "../forms/dialog.js";
 import { schema } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
 import { call } from "../tree/call.js";
-import { execute, settled } from "../tree/client.js";
-import { createCommand, shellLine, verbCommand, vmWord } from "../tree/commands.js";
+import { shellLine, verbCommand, vmWord } from "../tree/commands.js";
 import { announceReply, announceWarnings } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
 import { dateTime, vmName } from "../ui/format.js";
@@ -41,11 +40,9 @@ function snapshotStep(vm, name) {
     shell: shellLine(["snapshot", "create", vmWord(vm), name, "--memory"]),
     activity: "Saving its memory",
     isOnNode: true,
-    run: async (signal) => {
-      const { isDone, warnings } = await call(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
+    run: async () => {
+      const { warnings } = await call(verbCommand(object, "snapshot", [["name", name], ["memory", "yes"]]));
       announceWarnings(warnings);
-      // If the snapshot fails then, the fork is refused.
-      if (!isDone) await settled(object, signal);
     },
   };
 }
@@ -58,17 +55,12 @@ function snapshotStep(vm, name) {
  */
 function forkStep(vm, snapshot, assignments) {
   const command = verbCommand(`vms/${vm.id}`, "fork", [["snapshot", snapshot], ...assignments]);
-  // Unlike ctl, `new` returns the fork's number.
-  const withoutCall = async () => {
-    const id = parseInt(await execute(createCommand("vms", [["fork", `${vm.id}/${snapshot}`], ...assignments])));
-    return { isDone: false, created: `vms/${id}`, warnings: [] };
-  };
   return {
     shell: shellLine(["fork", `${vmWord(vm)}/${snapshot}`], assignments),
     activity: "Starting the fork",
     isOnNode: true,
     run: async (_signal, show) => {
-      const reply = await call(command, withoutCall);
+      const reply = await call(command);
       announceReply(`Fork: ${vmName(vm)}`, reply);
       show(reply.created ?? "vms");
     },

@@ -6,7 +6,7 @@ import { FormDialog } from "../forms/dialog.js";
 import { catalogue } from "../live/cluster.js";
 import { Resource } from "../live/resource.js";
 import { useStore } from "../live/store.js";
-import { call, CallFailure, callWithoutAsking, commit, writeToCtl } from "../tree/call.js";
+import { call, CallFailure, callWithoutAsking, commit } from "../tree/call.js";
 import { execute, isTransient, read, settled } from "../tree/client.js";
 import { createCommand, shellLine, verbCommand } from "../tree/commands.js";
 import { parseFields } from "../tree/parse.js";
@@ -144,8 +144,7 @@ function launchStep(entered) {
         // The corrected form needs the name again. After an unknown outcome, the VM may be running.
         const isForced = error instanceof CallFailure || !isTransient(error);
         const remove = verbCommand(vm, "delete", isForced ? [["force", "yes"]] : []);
-        await callWithoutAsking(remove, () => writeToCtl(verbCommand(vm, "delete")))
-          .catch(() => announce(`${name} was kept`));
+        await callWithoutAsking(remove).catch(() => announce(`${name} was kept`));
         throw error;
       }
       show(vm);

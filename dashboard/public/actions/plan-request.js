@@ -3,16 +3,12 @@
 import { backupsByPlan, planRequests, readRequests } from "../live/backups.js";
 import { PROGRESS_INTERVAL_MS } from "../live/cluster.js";
 import { useStore } from "../live/store.js";
-import { execute, messageOf, write } from "../tree/client.js";
-import { announce, dismiss } from "../ui/announcements.js";
+import { execute, messageOf } from "../tree/client.js";
 import { capitalised } from "../ui/format.js";
 import { transferProgress } from "../ui/gauges.js";
 
 /** @import { Store } from "../live/store.js" */
 /** @typedef {{result?: string, notes: string[]}} PlanReply */
-
-/** Older nodes work only while their client waits. @param {string} plan */
-export const worksInBackground = async (plan) => (await readRequests(plan)) !== undefined;
 
 /**
  * @param {string} plan
@@ -37,7 +33,7 @@ async function follow(plan, id, progress) {
   planRequests.reload();
   try {
     for (;;) {
-      const record = (await readRequests(plan))?.find(({ request }) => request === id);
+      const record = (await readRequests(plan)).find(({ request }) => request === id);
       if (!record) throw new Error("the plan no longer has the request");
       if (record.state !== "running") return record;
       progress.set(record);
@@ -49,17 +45,6 @@ async function follow(plan, id, progress) {
     progress.set({});
     backupsByPlan.reload();
   }
-}
-
-/** @param {Write} command @param {AbortSignal} signal @returns {Promise<PlanReply>} */
-export async function requestOfOlderNode({ path, line }, signal) {
-  const advice =
-    announce("Keep this tab open", ["The plan's node is not upgraded yet, so closing the tab cancels the work."]);
-  const reply = (await write(path, `${line}\n`, signal).finally(() => dismiss(advice))).trim();
-  if (reply.startsWith("error ")) throw new Error(reply.slice("error ".length));
-  backupsByPlan.reload();
-  const notes = reply.split("\n").map((note) => note.replace(/^blixard: /, ""));
-  return { result: notes.pop(), notes };
 }
 
 /** @param {Fields} record */

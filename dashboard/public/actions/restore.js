@@ -3,8 +3,8 @@
 import { FormDialog } from "../forms/dialog.js";
 import { readTable } from "../live/cluster.js";
 import { Store } from "../live/store.js";
-import { execute, read, settled } from "../tree/client.js";
-import { restoreCommand, shellLine, verbCommand, vmWord } from "../tree/commands.js";
+import { read } from "../tree/client.js";
+import { restoreCommand, shellLine, vmWord } from "../tree/commands.js";
 import { parseAttributes, parseFields } from "../tree/parse.js";
 import { announce } from "../ui/announcements.js";
 import { el } from "../ui/element.js";
@@ -13,7 +13,7 @@ import { notice, segments } from "../ui/layout.js";
 import { useState } from "../vendor/hooks.js";
 import { h } from "../vendor/preact.js";
 import { isAdmin } from "./offers.js";
-import { FormProgress, requestInBackground, requestOfOlderNode, worksInBackground } from "./plan-request.js";
+import { FormProgress, requestInBackground } from "./plan-request.js";
 
 const AS_COPY = "As a copy";
 const IN_PLACE = "In place";
@@ -79,27 +79,11 @@ function restoreStep(backup, options, running) {
     activity: "Restoring",
     isOnNode: true,
     progress: h(FormProgress, { progress }),
-    run: async (signal, show) => {
+    run: async (_signal, show) => {
       if (object) await checkReplaceable(object);
-      const { result, notes } = await worksInBackground(backup.plan)
-        ? await requestInBackground(backup.plan, { ...command, line }, progress)
-        : await restoreOnOlderNode(command, object, signal);
+      const { result, notes } = await requestInBackground(backup.plan, { ...command, line }, progress);
       announce(`${options.name || backup.name} is restored`, notes);
       show(backup.kind === "VM" ? `vms/${result}` : "volumes");
     },
   };
-}
-
-/**
- * @param {Write} command
- * @param {string | undefined} running
- * @param {AbortSignal} signal
- */
-async function restoreOnOlderNode(command, running, signal) {
-  if (!running) return requestOfOlderNode(command, signal);
-  await execute(verbCommand(running, "stop"));
-  await settled(running, signal);
-  const reply = await requestOfOlderNode(command, signal);
-  await execute(verbCommand(running, "start"));
-  return reply;
 }

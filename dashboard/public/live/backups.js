@@ -1,6 +1,6 @@
 // The backups in the directories of all plans, and the requests that save and restore them.
 
-import { isNotFound, messageOf, read } from "../tree/client.js";
+import { messageOf, read } from "../tree/client.js";
 import { parseBackupName, parseRecords } from "../tree/parse.js";
 import { PROGRESS_INTERVAL_MS, readEach, readTable, USAGE_INTERVAL_MS } from "./cluster.js";
 import { Resource } from "./resource.js";
@@ -31,21 +31,14 @@ export const backupsByPlan = new Resource(async () => readEach(await planNames()
   subjects: ["backups", "volumes"],
 });
 
-/** Returns nothing if the plan's node is too old to have them. @param {string} plan */
-export async function readRequests(plan) {
-  try {
-    return parseRecords(await read(`backups/${plan}/requests`));
-  } catch (error) {
-    if (isNotFound(error)) return undefined;
-    throw error;
-  }
-}
+/** @param {string} plan */
+export const readRequests = async (plan) => parseRecords(await read(`backups/${plan}/requests`));
 
 /** @param {string} plan @returns {Promise<Fields[]>} */
 async function requestsOf(plan) {
   // The list of backups reports a node that is down.
-  const records = await readRequests(plan).catch(() => undefined);
-  return records?.map((record) => ({ ...record, plan })) ?? [];
+  const records = await readRequests(plan).catch(() => []);
+  return records.map((record) => ({ ...record, plan }));
 }
 
 /** Newest first. @type {Resource<Fields[]>} */

@@ -6,8 +6,6 @@ import { execute, openSocket, Refusal, write } from "./client.js";
 import { parseFields } from "./parse.js";
 import { confirmLosses } from "./preview.js";
 
-/** The errno, and its HTTP status, of a `call` in a cluster whose upgrade is unfinished. */
-const UNSUPPORTED = { errno: "EOPNOTSUPP", status: 501 };
 const UNKNOWN_STATUS = 504;
 
 /** The verb was refused, or its work has failed. After any other error, the outcome is unknown. */
@@ -17,9 +15,9 @@ export class CallFailure extends Error {}
 let lastHandshake = Promise.resolve();
 
 /** Asks first if the verb has a loss. @type {typeof callWithoutAsking} */
-export async function call(command, withoutCall) {
+export async function call(command) {
   await confirmLosses([command]);
-  return callWithoutAsking(command, withoutCall);
+  return callWithoutAsking(command);
 }
 
 /**
@@ -33,30 +31,19 @@ export async function commit(command) {
   return reply;
 }
 
-/**
- * @param {VerbCommand} command
- * @param {() => Promise<Reply>} [withoutCall] what to do instead during an upgrade
- * @returns {Promise<Reply>}
- */
-export async function callWithoutAsking(command, withoutCall = () => writeToCtl(command)) {
+/** @param {VerbCommand} command @returns {Promise<Reply>} */
+export async function callWithoutAsking(command) {
   const path = `${command.object}/call`;
   const line = `${command.line}\n`;
-  return parseReply(await overSocket(path, line) ?? await overPost(path, line)) ?? withoutCall();
+  return parseReply(await overSocket(path, line) ?? await overPost(path, line));
 }
 
-/** Returns at the commit. @param {Write} command @returns {Promise<Reply>} */
-export async function writeToCtl(command) {
-  await execute(command);
-  return { isDone: false, warnings: [] };
-}
-
-/** Throws unless it is `done`. Returns nothing if the cluster cannot take calls yet. @param {string} text */
+/** Throws unless it is `done`. @param {string} text */
 export function parseReply(text) {
   const { done, failed, unknown, created, warning } = parseFields(text);
-  if (done !== undefined) return { isDone: true, created, warnings: warning?.split("\n") ?? [] };
+  if (done !== undefined) return { created, warnings: warning?.split("\n") ?? [] };
   if (!failed) throw new Error(`the outcome is unknown: ${unknown ?? "the connection to the node was lost"}`);
-  const [errno, ...words] = failed.split(" ");
-  if (errno === UNSUPPORTED.errno) return undefined;
+  const [, ...words] = failed.split(" ");
   throw new CallFailure(words.join(" "));
 }
 
@@ -87,7 +74,6 @@ async function overPost(path, line) {
     return await write(path, line, new AbortController().signal);
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
-    if (error.status === UNSUPPORTED.status) return `failed ${UNSUPPORTED.errno}`;
     // An error from a proxy or the login check is not a reply.
     if (error.status === UNKNOWN_STATUS || /^failed E[A-Z]+ /m.test(error.message)) return error.message;
     throw error;

@@ -13,7 +13,7 @@ export const lossesInForm = new Store(/** @type {string[]} */ ([]));
 
 /** @typedef {{losses: string[], warnings: string[]}} Preview */
 
-/** Empty for an older node, and after a refusal, which the write itself then gets. @param {Write} command */
+/** Empty after a refusal, which the write itself then gets. @param {Write} command */
 async function previewOne({ path, line }) {
   const file = path.replace(/(^|\/)ctl$/, "$1call");
   if (!/(^|\/)(call|new)$/.test(file)) return {};

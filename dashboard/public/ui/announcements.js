@@ -49,8 +49,7 @@ export const announce = (title, details = [], isFailure = false) =>
 export const announceFailureOfForm = (title, details) => add({ title, details, isFailure: true });
 
 /** @param {string} title @param {Reply} reply */
-export const announceReply = (title, { isDone, warnings }) =>
-  add({ title, outcome: isDone ? "done" : "accepted", details: warnings });
+export const announceReply = (title, { warnings }) => add({ title, outcome: "done", details: warnings });
 
 /** @param {string[]} warnings */
 export function announceWarnings(warnings) {

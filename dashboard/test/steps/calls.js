@@ -82,17 +82,3 @@ export async function stopSleepingVm(page) {
   await submit(page, "Stop");
   assert.equal(blixard("cat", "vms/shop/state"), "stopped");
 }
-
-/** @param {Page} page */
-export async function verbsFallBackToCtl(page) {
-  await page.routeWebSocket(/\/call\?/, (socket) => socket.onMessage(() => {
-    socket.send(Buffer.from("failed EOPNOTSUPP the upgrade is unfinished\n"));
-    void socket.close({ code: 1000 });
-  }));
-  await page.reload();
-  await press(page, "Edit");
-  await fill(page, { tags: "prod, older" });
-  await submit(page, "Save");
-  await see(page, ".announcement", "Edit: shop – accepted");
-  await see(page, ".page-header .tag", "older");
-}

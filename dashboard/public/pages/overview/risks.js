@@ -17,7 +17,7 @@ const RISKS_SHOWN = 8;
 /** Time alone can add a risk, and neither does an acceptance cause an event. */
 const INTERVAL_MS = 60_000;
 
-/** An older node has no such file. @type {Resource<Risk[]>} */
+/** @type {Resource<Risk[]>} */
 const risks = new Resource(() => read("risks.json").then(JSON.parse), { subjects: [""], everyMs: INTERVAL_MS });
 
 export function Risks() {

@@ -12,7 +12,7 @@ export const LINE_CHARS_MAX = 8192;
 /**
  * @typedef {object} Entry
  * @property {number} key it ascends
- * @property {number} time in milliseconds; NaN if it is unknown
+ * @property {number} time in milliseconds
  * @property {string} raw as the guest has printed it, with its newline
  * @property {string} text what is shown
  * @property {boolean} [isStart] the entry is no line, but a start of the VM

@@ -1,6 +1,6 @@
 // Reads a VM's past output, and then follows its `console`.
 
-import { abandon, isNotFound, messageOf, openSocket, read, readAvailable } from "../../tree/client.js";
+import { abandon, messageOf, openSocket, read, readAvailable } from "../../tree/client.js";
 import { parseEvents } from "../../tree/parse.js";
 import { withoutOverlap } from "../../ui/format.js";
 import { KEPT_CHARS_MAX, pastEntries, withOutput } from "./log-entries.js";
@@ -12,14 +12,8 @@ const BATCH_MS = 200;
 
 /** @param {string} object */
 async function readPast(object) {
-  try {
-    const [log, events] = await Promise.all([read(`${object}/timed-log`), readAvailable(`${object}/events`)]);
-    return pastEntries(log, parseEvents(events));
-  } catch (error) {
-    if (!isNotFound(error)) throw error;
-    // The VM's node is not upgraded yet.
-    return withOutput([], await read(`${object}/log`), NaN);
-  }
+  const [log, events] = await Promise.all([read(`${object}/timed-log`), readAvailable(`${object}/events`)]);
+  return pastEntries(log, parseEvents(events));
 }
 
 /**

@@ -79,5 +79,5 @@ function Lines({ entries, filter, hasTimes }) {
 /** @param {{entry: Entry, hasTimes: boolean}} props */
 function Line({ entry: { time, text, isStart }, hasTimes }) {
   if (isStart) return el("span.start", `Started at ${dateTime(time)}`);
-  return el("span", hasTimes && !Number.isNaN(time) && el("time", `${dateTime(time)} `), text);
+  return el("span", hasTimes && el("time", `${dateTime(time)} `), text);
 }
