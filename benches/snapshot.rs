@@ -85,12 +85,12 @@ fn report_writes(node: &Node) {
     node.read("vms/db/ready");
 
     println!("written by the node for a disk with 1 GiB of data and 4 MiB changed (target: under 20 MiB)");
-    ["backup db .", "snapshot create db one", change].into_iter().for_each(blixard);
+    ["backup create db .", "snapshot create db one", change].into_iter().for_each(blixard);
     measure("removing a snapshot, running", "snapshot rm db one");
-    measure("a backup, running", "backup db .");
+    measure("a backup, running", "backup create db .");
     ["snapshot create db one", change, "kill db"].into_iter().for_each(blixard);
     measure("removing a snapshot, stopped", "snapshot rm db one");
-    measure("a backup, stopped", "backup db .");
+    measure("a backup, stopped", "backup create db .");
 }
 
 fn main() {

@@ -28,7 +28,7 @@ pub fn run(seconds: f64, only: &str) {
     let (identity, socket) = (node.data().join("ann.pem"), format!("unix!{}/proxy", node.data().display()));
     let blixard = || Command::new(env!("CARGO_BIN_EXE_blixard"));
     let added = blixard()
-        .args(["--at", &format!("unix!{}/sock", node.data().display()), "users", "add", "ann", "--role", "admin"])
+        .args(["--at", &format!("unix!{}/sock", node.data().display()), "user", "create", "ann", "role=admin"])
         .args(["--data", node.data().to_str().unwrap(), "--out", identity.to_str().unwrap()])
         .output()
         .unwrap();

@@ -4,7 +4,7 @@ use super::client::{ClientCommand, ConnectArgs};
 use super::context::ContextCommand;
 use super::linux::LinuxCommand;
 use super::login::LoginArgs;
-use super::node_args::{CaCommand, ClusterCommand, DoctorArgs, NodeFlags, RestoreArgs, ServeArgs};
+use super::node_args::{CaCommand, ClusterCommand, DoctorArgs, NodeFlags, ServeArgs};
 use super::proxy::ProxyArgs;
 use super::users::UsersCommand;
 use clap::{Parser, Subcommand, ValueEnum};
@@ -30,12 +30,6 @@ pub(super) enum Command {
     /// Save VMs to a directory or a plan, and list, restore, verify and prune their backups
     #[command(subcommand)]
     Backup(super::backup::BackupCommand),
-    /// The same as 'cluster restore'
-    #[command(hide = true)]
-    Restore(RestoreArgs),
-    /// The same as 'backup prune' and 'backup fetch'
-    #[command(subcommand, hide = true)]
-    BackupDir(blixard_backup::directory::DirectoryCommand),
     #[command(flatten)]
     Linux(LinuxCommand),
     /// Serve a node's tree on a private Unix socket, for 9P clients without TLS, until SIGINT or SIGTERM

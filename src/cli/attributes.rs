@@ -12,7 +12,7 @@ use std::ffi::OsString;
 /// `path` has the names of a command and its subcommand.
 pub(super) fn of(path: &[&str]) -> Vec<AttributeDoc> {
     let (noun, verb) = match *path {
-        ["launch" | "restore-vm"] | ["vm", "launch" | "restore-vm"] | [.., "backup", "restore"] => ("vm", "create"),
+        ["launch"] | ["vm", "launch"] | [.., "backup", "restore"] => ("vm", "create"),
         ["set" | "fork"] | ["vm", "set" | "fork"] => ("vm", "set"),
         ["run"] => ("job", "create"),
         ["cluster", "set"] => return kind::CLUSTER_SET.attributes.iter().map(|name| setting(name)).collect(),

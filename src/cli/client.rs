@@ -315,11 +315,6 @@ pub(super) fn finish(command: impl Future<Output = Result<ExitCode, Failure>>, o
 }
 
 async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitCode, Failure> {
-    if let ClientCommand::Vm(vms::VmCommand::RestoreVm(arguments)) = verb
-        && let Some(done) = arguments.run_offline()
-    {
-        return done.map(|()| ExitCode::SUCCESS);
-    }
     let large_messages = match verb {
         ClientCommand::Run(run) => run.sends_input(),
         _ => matches!(verb, ClientCommand::Vm(vms::VmCommand::Backup(_) | vms::VmCommand::RestoreVm(_))),

@@ -33,7 +33,6 @@ pub(super) fn run(CommandLine { at, command }: CommandLine, run_node_command: Ru
         Command::Cluster(ClusterCommand::Set { attrs }) => client::write(&at, "ctl".to_owned(), line("set", &attrs)),
         Command::Cluster(ClusterCommand::Key(KeyCommand::Rotate)) => client::run(&at, &ClientCommand::RotateKey),
         Command::Backup(command) => command.run(&at, in_directory),
-        Command::BackupDir(command) => in_directory(command),
         Command::Proxy(proxy::ProxyArgs { nodes, listen }) => exit_code(
             at.resolve(nodes).and_then(|(nodes, options)| client::block_on(proxy::serve(&nodes, &options, &listen))),
         ),
@@ -55,9 +54,7 @@ pub(super) fn run(CommandLine { at, command }: CommandLine, run_node_command: Ru
         Command::Cluster(ClusterCommand::Key(KeyCommand::Export { out, data })) => {
             on_node(NodeCommand::ExportKeys { out, data })
         }
-        Command::Restore(arguments) | Command::Cluster(ClusterCommand::Restore(arguments)) => {
-            on_node(NodeCommand::Restore(arguments))
-        }
+        Command::Cluster(ClusterCommand::Restore(arguments)) => on_node(NodeCommand::Restore(arguments)),
         Command::Ca(command) => on_node(NodeCommand::Ca(command)),
         Command::Users(users::UsersCommand::Add(arguments)) => on_node(NodeCommand::AddUser(arguments)),
     }

@@ -77,8 +77,6 @@ fn shared_with(kind: &Kind) -> Vec<&'static str> {
     let groups = GROUPS.iter().filter(|group| group.2 == Some(&kind.noun));
     let mut names = Vec::from_iter(groups.flat_map(|group| group.1.split(' ')));
     if names.contains(&"backup") {
-        // Its older spelling is in no group.
-        names.push("restore-vm");
         // It takes VMs as well as jobs.
         names.push("wait");
     }

@@ -74,7 +74,7 @@ pub(super) fn of_attributes(path: &[&str], docs: &[AttributeDoc]) -> String {
         // The verb's help explains them, some of them together.
         return kind::CLUSTER_SET.help.split("; ").map(|clause| format!("\n  {clause}")).collect();
     }
-    let is_vm = matches!(path, ["launch" | "restore-vm" | "set" | "fork"] | ["vm", _]);
+    let is_vm = matches!(path, ["launch" | "set" | "fork"] | ["vm", _]);
     // A short list needs no headings.
     if !is_vm || docs.len() <= SUBJECTS.len() {
         return docs.iter().map(lines).collect();

@@ -82,7 +82,11 @@ const TIPS: &[(&str, &str, &str)] = &[
          image from a Dockerfile",
     ),
     ("update", ANY, "'update' takes a newer image; 'blixard set VM memory=2G restart=always' changes settings"),
-    ("", "save vzdump", "'blixard backup create VM DIR' saves a VM, and 'blixard backup restore DIR' restores it"),
+    (
+        "",
+        "save vzdump restore-vm",
+        "'blixard backup create VM DIR' saves a VM, and 'blixard backup restore DIR' restores it",
+    ),
     ("", "attach", "'blixard console VM' attaches the terminal, and 'blixard vm attach VM VOLUME' a volume"),
     ("", "enter terminal", "'blixard shell VM' opens a shell, and 'blixard console VM' the serial console"),
     ("", "vnc", "'blixard console VM --vnc' serves the screen of a VM with display=vnc"),
@@ -214,8 +218,8 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("snapshot create", "-n --name --tag", "the name is the second operand, as in 'blixard snapshot create VM NAME'"),
     ("snapshot create", "--stateful --vmstate", "--memory saves the memory too"),
     (
+        "",
         "restore",
-        ANY,
         "'blixard cluster restore FILE' is for a whole cluster; 'blixard snapshot revert VM SNAPSHOT' goes back to a \
          snapshot, and 'blixard backup restore DIR' restores a VM from a backup",
     ),
@@ -232,6 +236,7 @@ const TIPS: &[(&str, &str, &str)] = &[
     ("cluster", "unset", DEFAULTS),
     ("volume", "resize", "'blixard volume set NAME size=20G' grows a volume"),
     ("storage", "volume", "leave 'storage' out, as in 'blixard volume create NAME size=10G'"),
+    ("users", "add", "'blixard user create NAME role=operator --out NAME.pem' creates a user with an identity"),
     ("node", "add create join", "'blixard cluster invite' prints a token with which a host joins"),
     ("cluster", "add", "'blixard cluster invite' prints a token with which a host joins"),
     ("cluster", "list ls nodes", "'blixard node list' lists the nodes"),

@@ -8,7 +8,7 @@ use blixard_command::write;
 use blixard_ninep::client::{ClientError, Follow};
 use blixard_ninep::linux::open;
 use blixard_text::{Code, name};
-use clap::{Arg, ArgMatches, Args, Subcommand, value_parser};
+use clap::{Arg, ArgMatches, Subcommand, value_parser};
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -16,36 +16,25 @@ use std::path::{Path, PathBuf};
 
 const NEW: &str = "users/new";
 
-/// The subcommands of `blixard users`.
+/// The grammar adds the subcommands that every kind has.
 #[derive(Debug, Subcommand)]
 pub(super) enum UsersCommand {
-    /// The same as 'create' with --out
-    #[command(hide = true)]
+    /// `create` with `--out`.
+    #[command(skip)]
     Add(AddArgs),
 }
 
-/// The arguments of `blixard users add`.
-#[derive(Debug, Args)]
+/// The arguments of `blixard user create --out`.
+#[derive(Debug)]
 pub struct AddArgs {
-    /// The user's name
     pub name: String,
-    /// The user's role
-    #[arg(long, default_value = "viewer", value_parser = ["viewer", "operator", "admin"])]
     role: String,
-    /// The user's Unix uid on the nodes; default: none
-    #[arg(long)]
-    uid: Option<u32>,
-    /// The identity file, which must not exist, or '-' for standard output; default: NAME.pem
-    #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
-    /// The identity's validity in days; default: 365
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=3650))]
+    /// The identity file, or `-` for standard output.
+    out: PathBuf,
+    /// The identity's validity.
     pub days: Option<u64>,
-    /// The node's data directory, which has the CA; default: as configured, else /var/lib/blixard
-    #[arg(long, value_name = "DIR")]
+    /// The data directory that has the CA.
     pub data: Option<String>,
-    /// Further attributes; `blixard cat users/new` lists them
-    #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
 }
 
@@ -91,8 +80,7 @@ impl AddArgs {
         AddArgs {
             name: take("name=").unwrap_or_default(),
             role: take("role=").unwrap_or_else(|| "viewer".to_owned()),
-            uid: None,
-            out: create.get_one("out").cloned(),
+            out: create.get_one("out").cloned().unwrap_or_default(),
             days: create.get_one("days").copied(),
             data: create.get_one("data").cloned(),
             attrs,
@@ -112,18 +100,16 @@ pub async fn add(
     args: &AddArgs,
     issue: impl FnOnce(&AddArgs, Option<&str>) -> Result<String, String>,
 ) -> Result<(), Failure> {
-    let AddArgs { name, role, uid, attrs, .. } = args;
+    let AddArgs { name, role, out, attrs, .. } = args;
     if client.ninep().stat(&path_of(name)?, Follow::Last).await.is_ok() {
         return Err(Failure::User(format!("user '{name}' exists; 'blixard ca issue {name}' issues another identity")));
     }
-    let out =
-        Some(args.out.clone().unwrap_or_else(|| format!("{name}.pem").into())).filter(|out| out != Path::new("-"));
+    let out = Some(out).filter(|out| *out != Path::new("-"));
     if let Some(out) = out.as_ref().filter(|out| out.symlink_metadata().is_ok()) {
         return Err(Failure::User(format!("{} exists; name another file with --out", out.display())));
     }
     let new = client.ninep().open(NEW, open::READ_WRITE).await.map_err(at(NEW))?;
     let mut words = vec![format!("name={name}"), format!("role={role}")];
-    words.extend(uid.map(|uid| format!("uid={uid}")));
     words.extend(attrs.iter().map(|word| quote_attribute(word)));
     let line = words.join(" ") + "\n";
     let prepared = write::Write::creation("users", &line).prepare(client).await?;

@@ -41,7 +41,7 @@ a_reboot_needs_no_daemon_to_power_the_guest_off() {
 the_fstab_line_mounts_once_a_node_is_up() {
     sed -n '/^    alpha.*x-systemd.automount/s|/n/blixard|/mnt|p' docs/interfaces/mounting.md |
         on alpha 'cat >> /etc/fstab'
-    on alpha 'mkdir /home/ann; blixard users add ann --out /home/ann/ann.pem
+    on alpha 'mkdir /home/ann; blixard user create ann --out /home/ann/ann.pem
         systemctl disable blixard'
     reboot_host alpha
     on alpha '! cat /mnt/status'

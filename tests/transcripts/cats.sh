@@ -18,7 +18,7 @@ done
 1
 $ blixard cat vms/web/disk > $SCRATCH/disk; piped vms/web/disk | cmp - $SCRATCH/disk
 
-$ piped backup > $SCRATCH/backup; blixard restore $SCRATCH/backup --data $SCRATCH/data --node restored 2>&1 | grep -o '1 VMs'
+$ piped backup > $SCRATCH/backup; blixard cluster restore $SCRATCH/backup --data $SCRATCH/data --node restored 2>&1 | grep -o '1 VMs'
 1 VMs
 $ { echo delete >&3; piped <&3; } 3<> vms/web/call
 done

@@ -35,7 +35,7 @@ one
 one
 $ blixard snapshot info web one --json | jq .disk; blixard snapshot restore web one; blixard snapshot delete web one
 1073741824
-$ mkdir -p saved/manifests; blixard restore saved --data new
+$ mkdir -p saved/manifests; blixard cluster restore saved --data new
 blixard: ...backup restore...
 [exit 1]
 

@@ -28,8 +28,8 @@ $ blixard export web >exported.blx; blixard diff exported.blx; BLIXARD=$OTHER bl
 create vm web
 
 # So does a backup, also for a cluster that has never had them.
-$ head -c 100K /dev/urandom >large; blixard set web --file large:/large; blixard backup web backups >/dev/null 2>&1; head -qn 1 backups/manifests/* | cut -d ' ' -f 2
+$ head -c 100K /dev/urandom >large; blixard set web --file large:/large; blixard backup create web backups >/dev/null 2>&1; head -qn 1 backups/manifests/* | cut -d ' ' -f 2
 blixard: warning: file=/large:640:app:rw of web loses its options; give them again to keep them
 4
-$ BLIXARD=$OTHER blixard restore-vm backups --name copy image=box >/dev/null 2>&1; BLIXARD=$OTHER contents copy /large | cmp - large
-$ blixard restore-vm "$REPOSITORY/tests/releases/vm-backup-4" image=box >/dev/null 2>&1; contents configured /etc/large | cmp - <(seq 20000)
+$ BLIXARD=$OTHER blixard backup restore backups --name copy image=box >/dev/null 2>&1; BLIXARD=$OTHER contents copy /large | cmp - large
+$ blixard backup restore "$REPOSITORY/tests/releases/vm-backup-4" image=box >/dev/null 2>&1; contents configured /etc/large | cmp - <(seq 20000)

@@ -20,8 +20,7 @@ use crate::verify::{check, listing};
 use crate::{note, vms};
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
-use blixard_command::output::print;
-use blixard_command::text::{cat, quote_attribute};
+use blixard_command::text::quote_attribute;
 use blixard_text::attrs::quote;
 use blixard_text::yes_no;
 use chosen::restore;
@@ -42,15 +41,6 @@ pub fn verify_directory(dir: &Path, which: Option<&str>) -> Result<(), Failure> 
 }
 
 impl RestoreVm {
-    /// Runs `--list` or `--check`. Returns `None` for a restore, which needs a node.
-    pub fn run_offline(&self) -> Option<Result<(), Failure>> {
-        match (self.plan, self.list, self.check) {
-            (false, true, _) => Some(list_directory(&self.dir).and_then(|table| print(table.as_bytes()))),
-            (false, _, true) => Some(verify_directory(&self.dir, self.backup.as_deref())),
-            _ => None,
-        }
-    }
-
     pub fn of(backup: String, name: Option<String>, replace: bool, trial: bool, attrs: Vec<String>) -> RestoreVm {
         RestoreVm { backup: Some(backup), name, replace, trial, attrs, is_confirmed: true, ..RestoreVm::default() }
     }
@@ -67,9 +57,6 @@ impl RestoreVm {
                 message += &format!("; for the VMs of a lost node, run 'blixard node recover {}'", lost.name);
             }
             return Err(Failure::Object(message));
-        }
-        if self.list {
-            return cat(client, &[format!("backups/{plan}/list")]).await;
         }
         let backup = self
             .backup

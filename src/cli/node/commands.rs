@@ -105,14 +105,6 @@ async fn record_export(at: &ConnectArgs, ids: &[&str]) -> Result<(), String> {
 }
 
 fn restore(arguments: &RestoreArgs) -> Result<String, String> {
-    // Multipass has a command of this name for snapshots.
-    if matches!(arguments.file.try_exists(), Ok(false)) {
-        return Err(format!(
-            "{}: No such file or directory; this command restores a whole cluster. 'blixard snapshot revert VM \
-             SNAPSHOT' goes back to a snapshot, and 'blixard backup restore DIR' restores a VM from a backup",
-            arguments.file.display()
-        ));
-    }
     let request = RestoreRequest {
         file: &arguments.file,
         advertise: arguments.first.advertise.as_deref(),

@@ -101,9 +101,8 @@ pub enum VmCommand {
     /// `backup create`.
     #[command(skip)]
     Backup(blixard_backup::save::Backup),
-    /// The same as 'backup restore'
-    #[command(hide = true)]
-    #[command(arg = crate::yes::flag())]
+    /// `backup restore`.
+    #[command(skip)]
     RestoreVm(blixard_backup::restore::RestoreVm),
     /// Take, list, revert to and remove snapshots of a VM's disk
     #[command(subcommand)]

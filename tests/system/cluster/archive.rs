@@ -36,7 +36,7 @@ fn cluster_with_partial_log(lab: &Lab) -> Vec<Node> {
     let (first, old) = (&mut nodes[0], lab.dir().join("old"));
     first.stop();
     std::fs::rename(first.data(), &old).unwrap();
-    first.blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[0], "--advertise", &first.address()]);
+    first.blixard(&["cluster", "restore", old.to_str().unwrap(), "--node", NAMES[0], "--advertise", &first.address()]);
     first.start(&[]);
     for index in 1..3 {
         let mut node = Node::new(lab, index);
@@ -183,7 +183,7 @@ fn votes_move_only_to_members_that_have_the_database() {
 
 /// Restores a new data directory from `source` and starts the node.
 fn restore(node: &mut Node, source: &Path, key: &str, stdin: Stdio) {
-    let mut command = node.command(&["restore", source.to_str().unwrap(), "--node", "omega", "--key", key]);
+    let mut command = node.command(&["cluster", "restore", source.to_str().unwrap(), "--node", "omega", "--key", key]);
     let output = command.stdin(stdin).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     node.start(&[]);
@@ -210,7 +210,7 @@ fn backups_and_data_directories_restore_rows_evicted_jobs_and_states() {
     nodes[0].kill();
 
     let mut node = Node::new(&lab, 2);
-    let checked = node.blixard(&["restore", backup.to_str().unwrap(), "--check"]);
+    let checked = node.blixard(&["cluster", "restore", backup.to_str().unwrap(), "--check"]);
     assert!(checked.contains("KiB of history") && checked.contains("cluster key: prod"), "{checked}");
     let check = |node: &Node| {
         assert_eq!(query(node, JOB_ROWS).unwrap(), rows);
@@ -248,7 +248,7 @@ fn backups_and_data_directories_restore_rows_evicted_jobs_and_states() {
     assert!(node.read("err").contains("cannot make a complete backup"), "{}", node.read("err"));
     node.kill();
     std::fs::remove_dir_all(node.data().join("history")).unwrap();
-    let refused = node.command(&["restore", node.data().to_str().unwrap(), "--check"]).output().unwrap();
+    let refused = node.command(&["cluster", "restore", node.data().to_str().unwrap(), "--check"]).output().unwrap();
     for error in [node.start_error(&[]), String::from_utf8(refused.stderr).unwrap()] {
         assert!(error.contains("history database") && error.contains("--accept-loss"), "{error}");
     }

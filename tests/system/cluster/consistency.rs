@@ -21,7 +21,7 @@ pub fn check_states(lab: &Lab, nodes: &[Node]) {
     let mut found = Vec::new();
     for (node, bytes) in nodes.iter().zip(&backups) {
         std::fs::write(&file, bytes).unwrap();
-        let output = node.blixard(&["restore", file.to_str().unwrap(), "--check"]);
+        let output = node.blixard(&["cluster", "restore", file.to_str().unwrap(), "--check"]);
         assert!(output.contains("a complete backup of cluster 'lab' at entry "), "{output}");
         let mut inputs = Vec::new();
         let keep = |part: Bytes| {

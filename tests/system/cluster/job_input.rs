@@ -59,7 +59,7 @@ fn a_node_without_a_copy_reads_backs_up_and_runs_the_job_and_a_drain_hands_copie
     assert!(std::fs::read(gamma.path(&format!("jobs/{id}/in"))).unwrap() == data);
     let backup = lab.dir().join("backup");
     std::fs::write(&backup, std::fs::read(gamma.path("backup")).unwrap()).unwrap();
-    let checked = gamma.blixard(&["restore", backup.to_str().unwrap(), "--check"]);
+    let checked = gamma.blixard(&["cluster", "restore", backup.to_str().unwrap(), "--check"]);
     assert!(checked.starts_with("a complete backup") && !checked.contains("warning"), "{checked}");
     alpha.write("nodes/gamma/ctl", "undrain\n").unwrap();
     assert_job_read(gamma, &id, &data);

@@ -30,7 +30,7 @@ fn a_session_moves_to_the_next_node_when_its_node_is_killed() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     let identity = format!("{}/ann.pem", lab.dir().display());
-    nodes[0].blixard(&["users", "add", "ann", "--role", "operator", "--out", &identity]);
+    nodes[0].blixard(&["user", "create", "ann", "role=operator", "--out", &identity]);
     await_convergence(&nodes);
     let list = format!("{},{}", nodes[0].address(), nodes[1].address());
     let socket = format!("unix!{}/proxy", lab.dir().display());

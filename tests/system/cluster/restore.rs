@@ -36,7 +36,8 @@ fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     // Restore on another host.
     let mut first = Node::new(&lab, 2);
     let address = first.address();
-    let output = first.blixard(&["restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
+    let output =
+        first.blixard(&["cluster", "restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
     assert!(output.contains("restored cluster 'lab'"), "{output}");
     first.start(&[]);
     assert!(seq(&first) > backup_seq, "sequence numbers continue");
@@ -97,15 +98,17 @@ fn last_surviving_node_can_seed_a_new_cluster() {
     nodes[2].write("ctl", "snapshot\n").unwrap();
     nodes[2].new_object("vms/new", "name=last image=tiny").unwrap();
     await_convergence(&nodes);
-    let running = nodes[2].command(&["restore", nodes[2].data().to_str().unwrap(), "--check"]).output().unwrap();
+    let running =
+        nodes[2].command(&["cluster", "restore", nodes[2].data().to_str().unwrap(), "--check"]).output().unwrap();
     assert!(!running.status.success(), "the data directory is in use");
-    let other = nodes[2].command(&["restore", lab.dir().to_str().unwrap(), "--check"]).output().unwrap();
+    let other = nodes[2].command(&["cluster", "restore", lab.dir().to_str().unwrap(), "--check"]).output().unwrap();
     assert!(String::from_utf8_lossy(&other.stderr).contains("there is no log in"), "{other:?}");
     nodes.iter_mut().for_each(Node::kill);
     let (data, old) = (nodes[2].data().to_owned(), lab.dir().join("old"));
     std::fs::rename(&data, &old).unwrap();
     let address = nodes[2].address();
-    let output = nodes[2].blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
+    let output =
+        nodes[2].blixard(&["cluster", "restore", old.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
     assert!(output.contains("restored cluster 'lab'"), "{output}");
     nodes[2].start(&[]);
     assert_eq!(nodes[2].read("vms/list").lines().count(), 12);

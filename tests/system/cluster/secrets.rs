@@ -74,20 +74,21 @@ fn a_restore_opens_secrets_only_with_the_key() {
     let exported = old.blixard(&["cluster", "key", "export"]);
     std::fs::write(&key, &exported).unwrap();
     old.stop();
-    let checked = old.blixard(&["restore", old.data().to_str().unwrap(), "--check"]);
+    let checked = old.blixard(&["cluster", "restore", old.data().to_str().unwrap(), "--check"]);
     assert!(!checked.contains("warning"), "a data directory has its own key: {checked}");
-    let checked = old.blixard(&["restore", old.data().to_str().unwrap(), "--check", "--key", &outdated]);
+    let checked = old.blixard(&["cluster", "restore", old.data().to_str().unwrap(), "--check", "--key", &outdated]);
     assert!(!checked.contains("warning"), "an export adds to the directory's keys: {checked}");
 
     std::fs::write(&damaged, &exported[..40]).unwrap();
-    let refused = with_key.command(&["restore", &backup, "--node", "beta", "--key", &damaged]).output().unwrap();
+    let refused =
+        with_key.command(&["cluster", "restore", &backup, "--node", "beta", "--key", &damaged]).output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("is damaged at line 1"), "{refused:?}");
-    let printed = with_key.blixard(&["restore", &backup, "--node", "beta", "--key", &key]);
+    let printed = with_key.blixard(&["cluster", "restore", &backup, "--node", "beta", "--key", &key]);
     assert!(!printed.contains("warning"), "{printed}");
     with_key.start(&[]);
     assert_eq!(received(&with_key, "token").unwrap(), "one");
 
-    let printed = without_key.blixard(&["restore", &backup, "--node", "gamma"]);
+    let printed = without_key.blixard(&["cluster", "restore", &backup, "--node", "gamma"]);
     assert!(printed.contains("cannot be opened, and jobs that use them will fail: token"), "{printed}");
     without_key.start(&[]);
     assert_eq!(without_key.value("secrets/token/status", "state").unwrap(), "locked");

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 fn restore(file: &Path, data: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-    command.arg("restore").arg(file).args(["--data", data.to_str().unwrap()]).args(arguments);
+    command.args(["cluster", "restore"]).arg(file).args(["--data", data.to_str().unwrap()]).args(arguments);
     command.stdin(Stdio::null()).output().unwrap()
 }
 
@@ -160,7 +160,7 @@ fn failed_restore_leaves_nothing() {
 
 #[test]
 fn endless_junk_is_refused_within_little_memory() {
-    for check in ["$0 restore --check /dev/zero", "yes | $0 restore --check /dev/stdin"] {
+    for check in ["$0 cluster restore --check /dev/zero", "yes | $0 cluster restore --check /dev/stdin"] {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("ulimit -d 524288; {check}"), env!("CARGO_BIN_EXE_blixard")]);
         let output = shell.output().unwrap();

@@ -16,7 +16,7 @@ fn help_is_a_command() {
 #[test]
 fn a_certificate_may_last_as_long_as_the_ca_allows() {
     use blixard::cluster::ca::DAYS_MAX;
-    for command in ["ca issue", "users add"] {
+    for command in ["ca issue", "user create --out ann.pem"] {
         let is_accepted = |days: u64| {
             let line = format!("blixard {command} ann --days {days}");
             blixard::cli::command().try_get_matches_from(line.split(' ')).is_ok()

@@ -103,7 +103,7 @@ fn versions() -> (TempDir, String) {
 /// Gives the VM `web` an empty disk in place of a boot, and saves it.
 fn back_up_without_a_boot(node: &Node, dir: &str) {
     succeeds(node, &format!("qemu-img create -q -f qcow2 {dir}/disk 200M; cp {dir}/disk vms/web/disk"));
-    succeeds(node, &format!("cat vms/web/wait; blixard backup web {dir}/backups"));
+    succeeds(node, &format!("cat vms/web/wait; blixard backup create web {dir}/backups"));
 }
 
 fn status(node: &Node, vm: &str, key: &str) -> String {
@@ -167,20 +167,20 @@ fn compare_copies(node: &Node, dir: &str, has_guests: bool) {
     succeeds(node, "blixard clone launched clone");
     let mut copies = vec!["clone", "restored"];
     if has_guests {
-        succeeds(node, &format!("blixard backup launched {dir}/backups"));
+        succeeds(node, &format!("blixard backup create launched {dir}/backups"));
         succeeds(node, "blixard snapshot create launched template --memory");
         succeeds(node, "echo fork snapshot=template name=fork >vms/launched/ctl; cat vms/fork/ready");
         succeeds(node, "blixard snapshot rm launched template");
         copies.push("fork");
     }
-    succeeds(node, &format!("blixard restore-vm {dir}/backups --name restored"));
+    succeeds(node, &format!("blixard backup restore {dir}/backups --name restored"));
     succeeds(node, &format!("blixard image import --update app {dir}/2.tar"));
     let old_version = status(node, "launched", "image");
 
     let launched = run_steps(node, "launched", has_guests);
     let mut runs = Vec::from_iter(copies.into_iter().map(|vm| (vm, run_steps(node, vm, has_guests))));
     assert_eq!(succeeds(node, "blixard image prune").trim(), old_version);
-    succeeds(node, &format!("blixard restore-vm {dir}/backups --name pruned"));
+    succeeds(node, &format!("blixard backup restore {dir}/backups --name pruned"));
     runs.push(("pruned", run_steps(node, "pruned", has_guests)));
 
     let mut differences = BTreeMap::new();
@@ -235,7 +235,7 @@ fn a_container_is_restored_after_its_image_was_pruned() {
     let old = succeeds(&node, "blixard image prune").trim().to_owned();
 
     // The restore names the remedy for the volume that was not saved.
-    let output = succeeds(&node, &format!("blixard restore-vm {dir}/backups 2>&1"));
+    let output = succeeds(&node, &format!("blixard backup restore {dir}/backups 2>&1"));
     let remedy = "'blixard volume create cache size=SIZE' and 'blixard vm attach web volume=cache'";
     assert!(output.contains("the service cannot start") && output.contains(remedy), "{output}");
     succeeds(&node, "blixard volume create cache size=8M; blixard vm attach web volume=cache");
@@ -258,7 +258,7 @@ fn a_container_is_restored_after_its_image_was_pruned() {
     assert_eq!(["newer", "older"].map(|vm| status(&node, vm, "image")), ["app", old.as_str()]);
 
     // The guest of a trial is told to switch to the image that its status shows.
-    succeeds(&node, &format!("blixard restore-vm {dir}/backups --trial image=app cmd='sleep infinity' check="));
+    succeeds(&node, &format!("blixard backup restore {dir}/backups --trial image=app cmd='sleep infinity' check="));
     let told = succeeds(&node, "jq -r .next_image_sha256 vms/web-trial/json");
     assert_eq!(told.trim(), node.value("images/app/status", "sha256").unwrap());
     assert_eq!(["image-sha256", "set"].map(|key| status(&node, "web-trial", key)), [told.trim(), ""]);

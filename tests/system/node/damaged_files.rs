@@ -41,7 +41,7 @@ fn only_damage_after_the_snapshot_loses_vms() {
     flip(&node, "log/raft/0000000000000001.log", "web29");
     assert!(!node.command().status().unwrap().success());
     let mut restore = std::process::Command::new(env!("CARGO_BIN_EXE_blixard"));
-    let check = restore.args(["restore", "--check", "--accept-loss"]).arg(node.data()).output().unwrap();
+    let check = restore.args(["cluster", "restore", "--check", "--accept-loss"]).arg(node.data()).output().unwrap();
     assert!(String::from_utf8_lossy(&check.stderr).contains("are dropped"), "{check:?}");
     node.start();
     assert_eq!(vms(&node), 28);

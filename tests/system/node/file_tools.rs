@@ -112,7 +112,7 @@ for copy in $T/tar $T/rsync; do
     same "$(cat $copy/jobs/$job/err)" bad
     grep -q "jobs/new" $copy/log
     cmp -n $(stat -c %s $copy/log) $copy/log <(blixard cat log)
-    blixard restore $copy/backup --check > /dev/null
+    blixard cluster restore $copy/backup --check > /dev/null
 done
 same $(stat -c %s jobs/$job/out) $(seq 100000 | wc -c)
 other=$(blixard new vms image=tiny memory=64M disk=8M)

@@ -159,7 +159,7 @@ fn node_with_tls() -> (Node, u16, String) {
         let arguments = ["--name", "alpha", "--hypervisor", "simulated", "--images", images.to_str().unwrap()];
         arguments.into_iter().chain(["--listen", &unix, "--listen", &tls]).map(str::to_owned).collect()
     });
-    let added = node.shell("sh", &format!("blixard users add ann --role operator --out - --data {:?}", node.data()));
+    let added = node.shell("sh", &format!("blixard user create ann role=operator --out - --data {:?}", node.data()));
     assert!(added.status.success(), "{}", String::from_utf8_lossy(&added.stderr));
     (node, port, String::from_utf8(added.stdout).unwrap())
 }

@@ -40,7 +40,7 @@ pub(super) fn expect(command: &mut Command, status: i32, part: &str) {
 /// A node with the operator ann, whose identity is `ann.pem` in the node's directory.
 pub(super) fn node_with_ann() -> SecureNode {
     let secure = SecureNode::start();
-    let add = format!("--at {} users add ann --role operator", secure.unix());
+    let add = format!("--at {} user create ann role=operator --out ann.pem", secure.unix());
     expect(&mut blixard(secure.node.dir(), &add), 0, "wrote the identity ann.pem");
     secure
 }

@@ -173,7 +173,7 @@ async fn a_disabled_user_is_disconnected_and_a_namesake_is_warned_of() {
     secure.client(&identity).await.unwrap();
 
     std::fs::write(secure.node.dir().join("users.spec"), "user name=vic\n").unwrap();
-    let add = "users add vic --data ../data --out ../again.pem";
+    let add = "user create vic --data ../data --out ../again.pem";
     for create in ["users create vic", "new users name=vic", add, "apply --yes ../users.spec"] {
         let script = format!("blixard users rm vic && blixard {create}");
         let output = secure.node.shell_with("sh", &script, &[("BLIXARD", &secure.unix())]);

@@ -146,7 +146,7 @@ fn little_space_allows_a_backup_and_fails_a_revert_before_the_guest_is_killed() 
     create(&node);
     run(&node, "ctl set disk=80M; ctl start; ctl kill; qemu-io -c 'write -P 1 1M 79M' $D/disk.qcow2; ctl start");
     run(&node, "leave_free 70");
-    assert!(run(&node, "blixard backup web $F/backups; cat vms/web/wait").contains("chunks 80"));
+    assert!(run(&node, "blixard backup create web $F/backups; cat vms/web/wait").contains("chunks 80"));
     assert_eq!(run(&node, "key disk-job; find $D -name 'layer-*'"), "");
     let pid = run(&node, "ctl snapshot name=one; key pid");
     assert!(run(&node, "ctl revert name=one; key disk-job-error").contains("too little free disk space"));
@@ -188,5 +188,5 @@ fn a_damaged_image_is_not_copied_into_a_backup() {
     run(&node, "head -c 1M /dev/urandom >$F/image; blixard image import base $F/image");
     node.new_vm("name=web image=base memory=32M disk=1M restart=never").unwrap();
     run(&node, "ctl start; ctl kill; printf junk 1<>$F/data/blobs/$(key image-sha256)");
-    assert!(run(&node, "! blixard backup web $F/backups 2>&1").contains("is damaged"));
+    assert!(run(&node, "! blixard backup create web $F/backups 2>&1").contains("is damaged"));
 }

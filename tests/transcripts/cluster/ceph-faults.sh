@@ -32,17 +32,17 @@ $ has_records db $(guest db '[ ! -e /stopped ]; touch /stop; until cat /stopped 
 $ blixard volume create data size=8M $STORAGE; ctl db 'attach volume=data'; blixard cat backup >$SCRATCH/cluster
 $ blixard cluster key export --out $SCRATCH/key >/dev/null; stamp db two; ctl db snapshot; stamp db three; ctl db kill
 $ lab kill beta; lab kill alpha; cd $SCRATCH/alpha; mv data old
-$ blixard restore ../cluster --key ../key --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; lab start alpha
+$ blixard cluster restore ../cluster --key ../key --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; lab start alpha
 $ eventually has volumes/data state ready; eventually compgen -G 'vms/db/snapshots/found-*'; ctl db start; stamps db
 : three
 data: data three
 
 # A disk that someone has removed is not replaced with an empty one.
-$ blixard backup db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_ceph db)
+$ blixard backup create db $SCRATCH/backups >/dev/null; ctl db kill; disk=$(disk_in_ceph db)
 $ (rbd snap purge $disk; eventually rbd rm $disk) 2>/dev/null; ctl db start >/dev/null; value vms/db disk-missing
 yes
 [exit 1 0]
-$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db
+$ blixard backup restore $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db
 : three
 data: data three
 
@@ -62,6 +62,6 @@ $ ctl db kill >/dev/null; blixard storage forget fast; for disk in '' volume=dat
 blixard: forgetting storage fast:
   VMs whose disks and snapshots are given up (1): db
   volumes that are given up (1): data
-$ blixard restore-vm $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db; blixard storage delete fast; clean_up
+$ blixard backup restore $SCRATCH/backups --backup db >/dev/null 2>&1; ctl db start; stamps db; blixard storage delete fast; clean_up
 : three
 data: data three

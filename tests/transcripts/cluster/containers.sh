@@ -34,16 +34,16 @@ $ blixard cp $files/in site:/srv/index.html; blixard cp -r site:/srv $SCRATCH/co
 input
 $ ctl site 'snapshot name=one'; value vms/site/snapshots/one frozen; blixard migrate site >/dev/null; page input
 yes
-$ guest site 'echo unsynced >index.html'; ctl site stop; ctl site 'set disk=2G'; blixard backup site $SCRATCH/backups >/dev/null
+$ guest site 'echo unsynced >index.html'; ctl site stop; ctl site 'set disk=2G'; blixard backup create site $SCRATCH/backups >/dev/null
 
 # Its backup needs no image.
-$ clean_up; blixard image rm app; blixard restore-vm $SCRATCH/backups >/dev/null; ctl site start; page unsynced
+$ clean_up; blixard image rm app; blixard backup restore $SCRATCH/backups >/dev/null; ctl site start; page unsynced
 blixard: restored site from site@...
 $ guest site 'df -m /' | awk 'NR == 2 { print ($2 > 1900) }'
 1
 
 # A stored disk, which is never regenerated.
-$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-3 --backup boxed >/dev/null 2>&1; ctl boxed start
+$ blixard backup restore $REPOSITORY/tests/releases/vm-backup-3 --backup boxed >/dev/null 2>&1; ctl boxed start
 $ guest boxed 'echo $WORD $(cat /hello file)'
 kept stored changed
 

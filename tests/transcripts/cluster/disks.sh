@@ -22,7 +22,7 @@ $ eventually guest db true; stamps db
 : three
 cold: cold three
 hot: hot three
-$ blixard backup db $SCRATCH/backups >/dev/null; cat vms/db/wait
+$ blixard backup create db $SCRATCH/backups >/dev/null; cat vms/db/wait
 running
 $ ctl db 'revert name=one'; ctl db start; stamps db
 blixard: warning: this also reverts the volumes cold, hot...
@@ -53,7 +53,7 @@ $ ctl db 'remove-snapshot name=one'; blixard clone db twin >/dev/null; ctl twin 
 cold: cold four
 hot: hot one
 
-$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; ctl db start; stamps db
+$ clean_up; blixard backup restore $SCRATCH/backups >/dev/null 2>&1; ctl db start; stamps db
 : three
 cold: cold three
 hot: hot three

@@ -11,8 +11,8 @@ $ blixard fork dev/warm name=copy >/dev/null; grep -Eo '(cpus|allow|iops|egress)
 cpus=1 allow=80 iops=500 egress=none
 
 # The old deadline must not delete a restored disk.
-$ blixard backup dev $SCRATCH/backups >/dev/null 2>&1; blixard kill dev >/dev/null; grep -o expires= vms/dev/spec
+$ blixard backup create dev $SCRATCH/backups >/dev/null 2>&1; blixard kill dev >/dev/null; grep -o expires= vms/dev/spec
 expires=
-$ blixard snapshot rm dev warm; blixard restore-vm $SCRATCH/backups --replace >$SCRATCH/output 2>&1 || cat $SCRATCH/output
+$ blixard snapshot rm dev warm; blixard backup restore $SCRATCH/backups --replace >$SCRATCH/output 2>&1 || cat $SCRATCH/output
 $ grep expires vms/dev/spec vms/dev/status; clean_up
 [exit 1 0]

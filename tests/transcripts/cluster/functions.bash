@@ -94,7 +94,7 @@ clean_up() {
 
 # as USER ARGUMENT...: runs blixard as an operator, who is added at the first use.
 as() {
-    [ -e "$SCRATCH/$1.pem" ] || blixard users add "$1" --role operator --out "$SCRATCH/$1.pem" >/dev/null
+    [ -e "$SCRATCH/$1.pem" ] || blixard user create "$1" role=operator --out "$SCRATCH/$1.pem" >/dev/null
     blixard --at 10.98.0.1 --identity "$SCRATCH/$1.pem" "${@:2}"
 }
 

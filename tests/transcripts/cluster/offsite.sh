@@ -3,7 +3,7 @@ $ export RESTIC_PASSWORD_FILE=$SCRATCH/password RESTIC_REPOSITORY=$SCRATCH/offsi
 $ printf '\357\273\277sesame\r\n' | tee $SCRATCH/password | blixard secret set key
 blixard: warning: the value ends with a newline...
 $ env -u RESTIC_PASSWORD_FILE RESTIC_PASSWORD=$(printf '\357\273\277sesame') restic init -q
-$ fetch() { rm -rf $SCRATCH/fetched; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/fetched "$@"; }; fetch
+$ fetch() { rm -rf $SCRATCH/fetched; blixard backup fetch $RESTIC_REPOSITORY $SCRATCH/fetched "$@"; }; fetch
 blixard: the repository has no complete copy...
 [exit 1]
 $ new_vm web 1; new_vm db 2; head -c 1M /dev/urandom >$SCRATCH/random; qemu-io -c "write -q -s $SCRATCH/random 1M 1M" $(files_of vms/db)/disk.qcow2
@@ -45,7 +45,7 @@ blixard: manifests/db@... cannot be restored: the chunk ... is missing
 blixard: warning: restic restore failed: ...
 blixard: 1 of 3 backups are incomplete; all that is intact was fetched
 [exit 1]
-$ blixard restore-vm $SCRATCH/fetched --check --backup web
+$ blixard backup verify $SCRATCH/fetched --backup web
 web@... ok
 $ repair() { blixard plan verify one; blixard plan run one && blixard plan verify one && fetch | wc -l; }; repair
 blixard: the off-site copy: the repository is damaged...

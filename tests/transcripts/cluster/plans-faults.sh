@@ -1,12 +1,12 @@
 $ nas=$SCRATCH/nas dir=$SCRATCH/nas/vms; mkdir $nas; mount -t tmpfs -o size=64m tmpfs $nas; trap "umount -ql $nas" EXIT
-$ launch db disk=32M node=alpha tags=prod; scribble db 1 2; blixard backup db $dir >/dev/null; by_hand=$(ls $dir/manifests)
+$ launch db disk=32M node=alpha tags=prod; scribble db 1 2; blixard backup create db $dir >/dev/null; by_hand=$(ls $dir/manifests)
 $ blixard plan create nightly dir=$dir node=beta tag=prod keep-last=1; blixard plan run nightly
 blixard: warning: damaged chunks would go unnoticed...
 blixard: warning: it has no every=, and no recent backup...
 
 # A full target fails the run, and keeps the last backup.
 $ guest db 'dd if=/dev/urandom of=/dev/vda bs=1M count=8 conv=fsync 2>/dev/null'; mount -o remount,size=4m $nas
-$ blixard plan run nightly; value vms/db backup-error; blixard restore-vm $dir --check
+$ blixard plan run nightly; value vms/db backup-error; blixard backup verify $dir
 blixard: warning: a run of plan nightly also prunes...
 blixard: ...No space left on device...
 plan nightly: ...No space left on device...
@@ -24,14 +24,14 @@ blixard: pruning: no chunk was freed: ...broken is damaged...
 $ xargs ls <$SCRATCH/chunks >/dev/null; rm $dir/manifests/broken
 
 # The last good backup stays.
-$ blixard backup db $SCRATCH/own >/dev/null; touch $SCRATCH/then; scribble db 4; blixard backup db $SCRATCH/own >/dev/null
+$ blixard backup create db $SCRATCH/own >/dev/null; touch $SCRATCH/then; scribble db 4; blixard backup create db $SCRATCH/own >/dev/null
 $ find $SCRATCH/own/chunks -type f -size +9k -newer $SCRATCH/then | xargs truncate -s 1
-$ blixard backup-dir prune $SCRATCH/own --keep-last 1
+$ blixard backup prune $SCRATCH/own --keep-last 1
 blixard: warning: db@... has expired but stays...
 freed-bytes 0
 
 # A run goes on after its node is killed, wherever that happens. Missing chunks are fetched again.
-$ for delay in 0 0.1 0.3 0.6; do scribble db 5; echo run >backups/nightly/ctl; sleep $delay; lab kill beta; blixard restore-vm $dir --check >/dev/null; lab start beta; cat backups/nightly/wait; done
+$ for delay in 0 0.1 0.3 0.6; do scribble db 5; echo run >backups/nightly/ctl; sleep $delay; lab kill beta; blixard backup verify $dir >/dev/null; lab start beta; cat backups/nightly/wait; done
 ok
 ok
 ok

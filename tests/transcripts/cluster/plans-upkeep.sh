@@ -2,7 +2,7 @@
 
 # Later runs follow writes, zeros, snapshots, reverts and migrations. A full backup has the same indexes.
 $ indexes() { tail -n +2 $(ls $1/manifests/db@* | tail -1) | jq '.disk, .volumes'; }
-$ run() { blixard plan run nightly && blixard backup db $SCRATCH/full >/dev/null && diff <(indexes $dir) <(indexes $SCRATCH/full); }
+$ run() { blixard plan run nightly && blixard backup create db $SCRATCH/full >/dev/null && diff <(indexes $dir) <(indexes $SCRATCH/full); }
 $ scribble db 2; ctl db 'snapshot name=one'; scribble db 5; guest db 'dd if=/dev/zero of=/dev/vda bs=1M seek=1 count=1 conv=fsync 2>/dev/null'; run
 $ ctl db 'revert name=one'; ctl db start; scribble db 6; run
 blixard: warning: this also reverts the volume data...
@@ -23,27 +23,27 @@ $ blixard plan run nightly; blixard plan verify nightly; value backups/nightly o
 0
 
 # Only its owner and admins see a VM's backups.
-$ before=$(sums db); scribble db 3; ctl db kill; as bob restore-vm --plan nightly --list | wc -l
+$ before=$(sums db); scribble db 3; ctl db kill; as bob backup list --plan nightly | wc -l
 1
-$ as bob restore-vm --plan nightly --backup db --name stolen
+$ as bob backup restore --plan nightly --backup db --name stolen
 blixard: the backup 'db' was not found...
 [exit 1]
-$ as ann restore-vm --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
+$ as ann backup restore --plan nightly --backup db --replace; ctl db start; diff <(sums db) - <<<$before
 blixard: warning: --replace discards the present data on the disk of VM db...
 blixard: restored db from db@...
 1
-$ as ann restore-vm --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory
+$ as ann backup restore --plan nightly --backup db --name twin memory=64M node= 2>/dev/null; value vms/twin memory
 2
 64M
-$ as ann restore-vm --plan nightly --backup volume_spare --name copy; ctl db 'attach volume=copy'; stamps db | grep copy
+$ as ann backup restore --plan nightly --backup volume_spare --name copy; ctl db 'attach volume=copy'; stamps db | grep copy
 blixard: restored volume_spare from volume_spare@...
 copy
 copy: spare one
 
 # Its owner can also save it between runs.
-$ ctl db 'detach volume=copy'; as bob backup db nightly --plan 2>/dev/null || echo refused
+$ ctl db 'detach volume=copy'; as bob backup create db nightly --plan 2>/dev/null || echo refused
 refused
-$ saved=$(as ann backup db nightly --plan); as ann restore-vm --plan nightly --list | grep -c "^$saved "
+$ saved=$(as ann backup create db nightly --plan); as ann backup list --plan nightly | grep -c "^$saved "
 1
 $ grep -c "^$saved  *vms/$(readlink vms/db)$" backups/nightly/originals
 1
@@ -87,15 +87,15 @@ $ blixard set db idle=0; guest db true
 
 # An emptied directory does not expire the off-site copy, from which one VM is fetched.
 $ clean_up; rm -r $dir/*; old=$(restic snapshots --json | jq -r '.[0].id'); blixard plan run nightly
-$ value backups/nightly offsite-held; blixard backup-dir fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
+$ value backups/nightly offsite-held; blixard backup fetch $RESTIC_REPOSITORY $SCRATCH/one --backup db --snapshot $old
 1
 .../one/manifests/db@...Z
-$ blixard backup-dir prune $SCRATCH/one; blixard restore-vm $SCRATCH/one >/dev/null; ctl db start; diff <(sums db) - <<<$before
+$ blixard backup prune $SCRATCH/one; blixard backup restore $SCRATCH/one >/dev/null; ctl db start; diff <(sums db) - <<<$before
 freed-bytes 0
 blixard: restored db from db@...
 
 # A directory that was made by hand is pruned by a command.
-$ blixard backup-dir prune $SCRATCH/full --keep-last 1 | grep -v 'bytes 0'; blixard restore-vm $SCRATCH/full --check; clean_up
+$ blixard backup prune $SCRATCH/full --keep-last 1 | grep -v 'bytes 0'; blixard backup verify $SCRATCH/full; clean_up
 expired db@...
 expired db@...
 freed-bytes ...

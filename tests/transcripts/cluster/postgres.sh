@@ -26,7 +26,7 @@ new
 started killed upgraded
 $ blixard migrate db >/dev/null; step migrated
 started killed upgraded migrated
-$ blixard backup db $SCRATCH/backups >/dev/null; blixard delete --force --volumes db; blixard restore-vm $SCRATCH/backups >/dev/null
+$ blixard backup create db $SCRATCH/backups >/dev/null; blixard delete --force --volumes db; blixard backup restore $SCRATCH/backups >/dev/null
 blixard: restored db from db@...
 $ blixard start db --ready 2>/dev/null; step restored; blixard exec -nu postgres db -- psql -Atc 'select count(*) from log'; value vms/db image
 db ready

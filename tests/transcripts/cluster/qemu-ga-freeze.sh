@@ -1,5 +1,5 @@
 # A journal that needs no recovery shows that the file system was frozen.
-$ has_clean_backup() { blixard backup app $SCRATCH/$1 >/dev/null 2>&1 && blixard restore-vm $SCRATCH/$1 --name $1 >/dev/null 2>&1 && blixard cat vms/$1/disk >$SCRATCH/read && qemu-img convert $SCRATCH/read $SCRATCH/raw && e2fsck -fn $SCRATCH/raw >/dev/null 2>&1 && debugfs -R ls $SCRATCH/raw 2>&1 | grep -q ' 1[0-9] ' && ! dumpe2fs -h $SCRATCH/raw 2>&1 | grep needs_recovery; }
+$ has_clean_backup() { blixard backup create app $SCRATCH/$1 >/dev/null 2>&1 && blixard backup restore $SCRATCH/$1 --name $1 >/dev/null 2>&1 && blixard cat vms/$1/disk >$SCRATCH/read && qemu-img convert $SCRATCH/read $SCRATCH/raw && e2fsck -fn $SCRATCH/raw >/dev/null 2>&1 && debugfs -R ls $SCRATCH/raw 2>&1 | grep -q ' 1[0-9] ' && ! dumpe2fs -h $SCRATCH/raw 2>&1 | grep needs_recovery; }
 $ eventually grep -a 'wrote 12' vms/app/log; has_clean_backup before
 $ blixard migrate app >/dev/null; value vms/app node; has_clean_backup after
 beta

@@ -9,7 +9,7 @@ blixard: warning: damaged chunks would go unnoticed...
 blixard: warning: it has no every=, and no recent backup...
 $ set_byte vms/db 4; set_byte volumes/data 5; blixard plan run often; set_byte vms/db 6; set_byte volumes/data 7; ctl grown 'attach volume=late'
 $ chunk=$( (head -c 64K /dev/zero | tr '\0' '\5'; cat /dev/zero) | head -c 1M | sha256sum | cut -c -64); rm $dir/chunks/${chunk::2}/$chunk
-$ lab kill gamma; eventually has nodes/gamma state lost; blixard restore-vm --plan often --missing
+$ lab kill gamma; eventually has nodes/gamma state lost; blixard backup restore --plan often --missing
 blixard: ...'blixard node recover gamma'
 [exit 1]
 $ echo n | script -qc 'blixard node forget gamma' /dev/null | grep -c -m 1 'blixard node recover'

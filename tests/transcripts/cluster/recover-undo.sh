@@ -30,7 +30,7 @@ $ saved() { eventually has vms/db would-lose nothing; cat vms/db/wait >/dev/null
 $ ctl db start; stamps db
 : unsaved
 data: data unsaved
-$ blixard plan run often; value . health; blixard restore-vm --plan often --list | grep -c '^db@'
+$ blixard plan run often; value . health; blixard backup list --plan often | grep -c '^db@'
 blixard: warning: a run of plan often also prunes...
 healthy
 1

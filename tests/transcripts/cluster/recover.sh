@@ -8,7 +8,7 @@ blixard: warning: it has no every=, and no recent backup...
 $ stamp db one; scribble db 2 5; scribble web 1; db_sums=$(sums db); blixard plan run often; ip=$(value vms/db ip)
 
 # The newest backup of db is damaged in its volume, and that of web was made by hand.
-$ stamp db two; blixard plan run often; scribble web 3; web_sums=$(sums web); by_hand=$(blixard backup web often --plan)
+$ stamp db two; blixard plan run often; scribble web 3; web_sums=$(sums web); by_hand=$(blixard backup create web often --plan)
 $ chunk=$( (echo data two; cat /dev/zero) | head -c 1M | sha256sum | cut -c -64); test -e $dir/chunks/${chunk::2}/$chunk; echo damage >$_
 $ stamp db three; scribble db 7; later_sums=$(sums db); ctl db 'snapshot name=mine'
 $ blixard node recover gamma

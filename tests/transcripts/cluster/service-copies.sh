@@ -2,15 +2,15 @@
 $ blixard snapshot create db warm --memory >/dev/null; blixard fork db/warm name=twin >/dev/null 2>&1; show twin
 2 row new sesame-4711 1
 $ guest twin "test \$(hostname -i) = $(value vms/twin ip)"; blixard delete --force --volumes twin
-$ blixard users add boss --role admin --out $SCRATCH/boss.pem >/dev/null; as boss fork db/warm; as boss fork db/warm secret=
+$ blixard user create boss role=admin --out $SCRATCH/boss.pem >/dev/null; as boss fork db/warm; as boss fork db/warm secret=
 blixard: ...only its owner...
 blixard: ...was saved with secret=WORD:word...
 [exit 1 1]
 
 # A backup has the settings, also those that wait for a restart, but no secret.
-$ blixard set db image=one 2>/dev/null; blixard backup db $SCRATCH/backups >/dev/null; blixard delete --force db
+$ blixard set db image=one 2>/dev/null; blixard backup create db $SCRATCH/backups >/dev/null; blixard delete --force db
 blixard: the volumes of db stay; to remove them: blixard volume delete data
-$ blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; blixard start db --ready; show db; grep -r sesame $SCRATCH/backups/manifests
+$ blixard backup restore $SCRATCH/backups >/dev/null 2>&1; blixard start db --ready; show db; grep -r sesame $SCRATCH/backups/manifests
 db ready
 1 row old sesame-4711 1
 [exit 1]

@@ -33,7 +33,7 @@ $ guest db 'for pass in 1 2; do cat /dev/zero >>/fill || sync; done' 2>/dev/null
 
 # An update leaves the VM, its snapshot with memory, its backup and its spec file as they were.
 $ echo "vm name=db image=one memory=160M user=1000 entrypoint=/run.sh mount=data:/data file=run:/run.sh secret=WORD:word:/etc/key:600" >$SCRATCH/stack/spec; blixard diff $SCRATCH/stack/spec
-$ blixard snapshot create db warm --memory >/dev/null; blixard backup db $SCRATCH/backups >/dev/null; blixard suspend db >/dev/null
+$ blixard snapshot create db warm --memory >/dev/null; blixard backup create db $SCRATCH/backups >/dev/null; blixard suspend db >/dev/null
 $ update() { $REPOSITORY/tests/fixtures/make-container "$files; echo $1 >version" "$config" >$SCRATCH/image.tar; blixard image import --update one $SCRATCH/image.tar; }
 $ update 2; update 3; blixard image import --update one $SCRATCH/image.tar; fails blixard image import --update one
 updated
@@ -48,13 +48,13 @@ vm db keeps image=one...; 'one' is newer, and 'blixard update db' takes it
 $ blixard resume db >/dev/null; guest db 'cat /version'; fails grep next-start vms/db/status; blixard fork db/warm name=copy expire-volumes=yes >/dev/null; guest copy 'cat /version'; blixard delete --force copy
 1
 1
-$ blixard set db image=one 2>/dev/null; blixard backup db $SCRATCH/pending >/dev/null; blixard restore-vm $SCRATCH/pending --trial 2>&1 | grep -c "another image.*image=$old'"; blixard delete --volumes db-trial
+$ blixard set db image=one 2>/dev/null; blixard backup create db $SCRATCH/pending >/dev/null; blixard backup restore $SCRATCH/pending --trial 2>&1 | grep -c "another image.*image=$old'"; blixard delete --volumes db-trial
 1
 $ again db; guest db 'cat /version'; fails grep newer-image vms/db/status
 3
 
 # A trial has the saved version and files, reaches nothing, and takes its volumes along when it expires.
-$ blixard delete --force --volumes db; blixard restore-vm $SCRATCH/backups --trial >/dev/null; blixard start db-trial --ready >/dev/null
+$ blixard delete --force --volumes db; blixard backup restore $SCRATCH/backups --trial >/dev/null; blixard start db-trial --ready >/dev/null
 blixard: volume 'data' is restored as 'data-...'
 blixard: start the copy with 'blixard start db-trial'; it is deleted with its volumes at ...
 blixard: restored db from db@...
@@ -62,9 +62,9 @@ $ guest db-trial 'cat /version /etc/key; echo'; has vms/db-trial image $old; val
 1
 sesame-4711
 none
-$ blixard restore-vm $SCRATCH/backups --trial --name next image=one >/dev/null 2>&1; blixard start next --ready >/dev/null; guest next 'cat /version'; blixard delete --force --volumes next
+$ blixard backup restore $SCRATCH/backups --trial --name next image=one >/dev/null 2>&1; blixard start next --ready >/dev/null; guest next 'cat /version'; blixard delete --force --volumes next
 3
-$ blixard restore-vm $SCRATCH/backups --trial expires=1h >/dev/null 2>&1; blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; value vms/db mounts
+$ blixard backup restore $SCRATCH/backups --trial expires=1h >/dev/null 2>&1; blixard backup restore $SCRATCH/backups >/dev/null 2>&1; value vms/db mounts
 data:/data
 $ for vm in db-trial db-trial-2; do blixard set $vm expires=1s; eventually test ! -e vms/$vm/status; done; eventually sh -c '! ls -d volumes/data-*'; ls -d volumes/data*
 volumes/data

@@ -49,8 +49,8 @@ file system full: /data is ...% full
 file system freed
 
 # The VMs are lost, restored beside their old volumes, and get their spec file again.
-$ for vm in db cache; do blixard backup $vm $SCRATCH/backups >/dev/null; done; blixard delete --force db cache 2>/dev/null
-$ for vm in db cache; do blixard restore-vm $SCRATCH/backups --backup $vm >/dev/null 2>&1; done; blixard start db cache --ready >/dev/null; step restored
+$ for vm in db cache; do blixard backup create $vm $SCRATCH/backups >/dev/null; done; blixard delete --force db cache 2>/dev/null
+$ for vm in db cache; do blixard backup restore $SCRATCH/backups --backup $vm >/dev/null 2>&1; done; blixard start db cache --ready >/dev/null; step restored
 $ blixard apply $stack/spec | grep -c '^# warning: .*mount='; again; step applied; guest db 'echo ${RELEASE-old}'; guest cache 'echo $RELEASE'
 3
 old

@@ -6,7 +6,7 @@ hello
 hello
 
 # A backup and a drain leave it asleep, and its port moves with it.
-$ falls_asleep site; blixard backup site $SCRATCH/backups >/dev/null; echo drain >nodes/beta/ctl; eventually has vms/site node gamma; cat vms/site/wait; value vms/site generation
+$ falls_asleep site; blixard backup create site $SCRATCH/backups >/dev/null; echo drain >nodes/beta/ctl; eventually has vms/site node gamma; cat vms/site/wait; value vms/site generation
 asleep
 3
 $ eventually has_no_leaks; curl -sS 10.98.0.3:8080; echo undrain >nodes/beta/ctl

@@ -12,7 +12,7 @@ $ blixard set app egress+=bd.blixard:5432; blixard set app egress-=bd.blixard:54
 blixard: warning: ...egress=bd.blixard:5432 names no VM that its owner may use, so it allows nothing
 
 # The rule follows a restore to another address.
-$ blixard backup db $SCRATCH/backups >/dev/null; blixard kill db >/dev/null; blixard delete -f db; blixard restore-vm $SCRATCH/backups ip=10.42.7.7 >/dev/null 2>&1
+$ blixard backup create db $SCRATCH/backups >/dev/null; blixard kill db >/dev/null; blixard delete -f db; blixard backup restore $SCRATCH/backups ip=10.42.7.7 >/dev/null 2>&1
 blixard: warning: after= or egress= of the VM app still needs...
 $ blixard start db --ready 2>/dev/null; eventually has_row restored
 db ready

@@ -12,7 +12,7 @@ blixard: ...it has yet to resume from that snapshot...
 [exit 1 1 1]
 
 # Its daemon is killed, it is backed up, and a drain moves it.
-$ lab kill beta; lab start beta; eventually blixard write vms/dev/ctl 'set note=up'; blixard backup dev $SCRATCH/backups >/dev/null
+$ lab kill beta; lab start beta; eventually blixard write vms/dev/ctl 'set note=up'; blixard backup create dev $SCRATCH/backups >/dev/null
 $ echo drain >nodes/beta/ctl; eventually grep -w drained nodes/beta/status; echo undrain >nodes/beta/ctl; sleep 3
 $ before=$(date +%s); blixard resume dev; value vms/dev node; count dev; [ $(guest dev 'date +%s') -ge $before ] || echo late
 dev running

@@ -11,11 +11,11 @@ beta
 $ tpm_write vault 33333333; ctl vault kill; ctl vault 'migrate node=alpha'; ctl vault start; tpm_read vault
 00000000...
 33333333
-$ blixard backup vault $SCRATCH/backups >/dev/null; cat vms/vault/wait
+$ blixard backup create vault $SCRATCH/backups >/dev/null; cat vms/vault/wait
 running
 $ ctl vault 'revert name=one'; ctl vault start; tpm_read vault
 11111111
-$ clean_up; blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; ctl vault start; tpm_read vault
+$ clean_up; blixard backup restore $SCRATCH/backups >/dev/null 2>&1; ctl vault start; tpm_read vault
 33333333
 
 # The VM's error has the emulator's own message.

@@ -6,7 +6,7 @@ $ blixard cat backup >$SCRATCH/cluster
 $ ctl a 'detach volume=passed'; ctl b 'attach volume=passed'; stamp b three; ctl b snapshot; stamp b four
 
 $ blixard kill a b >/dev/null; lab kill alpha; cd $SCRATCH/alpha; mv data old
-$ blixard restore ../cluster --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; mv old/{vms,volumes} data; lab start alpha
+$ blixard cluster restore ../cluster --node alpha --advertise 10.98.0.1 >/dev/null 2>&1; mv old/{vms,volumes} data; lab start alpha
 $ for name in kept passed; do eventually has volumes/$name state ready; done; eventually test -d vms/b/snapshots/found-1
 $ blixard volume create copy from=b/found-1/passed >/dev/null; ctl a 'attach volume=copy'
 error its disk was found...

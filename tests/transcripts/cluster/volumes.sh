@@ -63,40 +63,40 @@ running
 [exit 1 0]
 
 # Backups in formats 3 and 2, which are never regenerated.
-$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
+$ blixard backup restore $REPOSITORY/tests/releases/vm-backup-3 --backup volume_alone; cp volumes/alone/data $SCRATCH/out
 blixard: restored volume_alone from volume_alone@20261228T132055.094Z...
 alone
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 9 1M 4k' $SCRATCH/out; value volumes/alone iops
 200
-$ blixard restore-vm $REPOSITORY/tests/releases/vm-backup-2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
+$ blixard backup restore $REPOSITORY/tests/releases/vm-backup-2 >/dev/null 2>&1; cp volumes/saved/data $SCRATCH/out
 $ qemu-io -c 'read -qP 0 0 1M' -c 'read -qP 7 1M 4k' $SCRATCH/out; value volumes/saved iops; sha256sum <vms/old/tpm
 100
 9b49df1efa7dc85e...
 
 # A refused restore leaves a missing volume findable. A restore of it spares the other disks.
-$ backups=$SCRATCH/backups; ctl old 'attach volume=first'; blixard backup old $backups >/dev/null; ctl old snapshot
+$ backups=$SCRATCH/backups; ctl old 'attach volume=first'; blixard backup create old $backups >/dev/null; ctl old snapshot
 $ files=$(find $SCRATCH -xdev -name $(value volumes/first directory))
 $ lose() { mv $files $SCRATCH/lost; cat volumes/first/data 2>/dev/null; eventually has volumes/first state missing; }
-$ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups memory=1G; eventually has volumes/first state missing
+$ lose; cat vms/old/wait >/dev/null; blixard backup restore $backups memory=1G; eventually has volumes/first state missing
 blixard: volume 'saved' is not missing...
 ...keeps its attributes...
 [exit 1 0]
 $ mv $SCRATCH/lost $files; echo search >volumes/first/ctl; cat volumes/first/wait; value volumes/first snapshots
 ready
 1
-$ lose; cat vms/old/wait >/dev/null; blixard restore-vm $backups --missing >/dev/null; holds first
+$ lose; cat vms/old/wait >/dev/null; blixard backup restore $backups --missing >/dev/null; holds first
 ...'saved' is not missing...
 blixard: restored volume_first from old@...
 $ value vms/old snapshots
 1
 
 # Nor does it overwrite another volume, or leave an empty one behind.
-$ ctl old 'detach volume=first'; blixard restore-vm $backups --replace memory=1G; eventually has vms/old volumes saved
+$ ctl old 'detach volume=first'; blixard backup restore $backups --replace memory=1G; eventually has vms/old volumes saved
 ...--replace discards...
 ...the snapshots of VM old are set aside...
 ...keeps its attributes...
 [exit 1 0]
-$ ctl old 'attach volume=third serial=first'; blixard restore-vm $backups --replace
+$ ctl old 'attach volume=third serial=first'; blixard backup restore $backups --replace
 ...--replace discards...
 ...the snapshots of VM old are set aside...
 ...'third'...detach it first...

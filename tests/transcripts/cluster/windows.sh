@@ -27,6 +27,6 @@ running
 1
 
 # A lost VM returns with the UUID that it had by default.
-$ ctl desk kill; ctl desk 'set uuid='; uuid=$(jq -r .uuid vms/desk/json); blixard backup desk $SCRATCH/backups >/dev/null; blixard delete -f desk
-$ blixard restore-vm $SCRATCH/backups >/dev/null 2>&1; has vms/desk uuid $uuid
+$ ctl desk kill; ctl desk 'set uuid='; uuid=$(jq -r .uuid vms/desk/json); blixard backup create desk $SCRATCH/backups >/dev/null; blixard delete -f desk
+$ blixard backup restore $SCRATCH/backups >/dev/null 2>&1; has vms/desk uuid $uuid
 $ clean_up

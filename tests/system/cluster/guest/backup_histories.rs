@@ -136,7 +136,7 @@ impl History<'_> {
             false => ("volume_", "volumes/copy", "volume delete"),
         };
         let restored =
-            self.try_run(&format!("blixard restore-vm --plan nightly --backup {prefix}{} --name copy", disk.name));
+            self.try_run(&format!("blixard backup restore --plan nightly --backup {prefix}{} --name copy", disk.name));
         match (disk.saved_byte, restored) {
             (None, Err(output)) => return assert!(output.contains("was not found"), "{output}"),
             (None, Ok(output)) => assert!(output.contains("is of an earlier one"), "{output}"),
@@ -160,7 +160,7 @@ impl History<'_> {
         let mut lost = self.existing(|_| true);
         lost.retain(|at| self.run(&format!("value {} node", self.disks[*at].path())) == node);
         self.run(&format!("lab kill {node} && eventually blixard node forget {node}"));
-        let restored = self.try_run("blixard restore-vm $SCRATCH/backups --missing");
+        let restored = self.try_run("blixard backup restore $SCRATCH/backups --missing");
         let unsaved = Vec::from_iter(lost.iter().copied().filter(|at| self.disks[*at].saved_byte.is_none()));
         match restored {
             Ok(_) => assert!(unsaved.is_empty()),

@@ -106,11 +106,11 @@ mod soak {
         let show = "cat /srv/index.html /etc/ssh/ssh_host_*.pub";
         let before = web.exec(&format!("echo edited > /srv/index.html; {show}"));
         let backups = web.file("backups");
-        for command in [["backup", "web", &backups].as_slice(), &["kill", "web"], &["rm", "vms/1"]] {
+        for command in [["backup", "create", "web", &backups].as_slice(), &["kill", "web"], &["rm", "vms/1"]] {
             web.node.blixard(command);
         }
         wait_for("the VM's removal", || !web.node.path("vms/1").exists());
-        web.node.blixard(&["restore-vm", &backups]);
+        web.node.blixard(&["backup", "restore", &backups]);
         web.node.blixard(&["start", "web"]);
         assert_eq!(web.node.read("vms/web/ready"), "ready\n");
         assert_eq!(web.exec(&format!("cloud-init status --wait >/dev/null; {show}")), before);

@@ -101,13 +101,13 @@ fn three_destroyed_nodes_return_from_their_backups() {
 
     // A disk that exists is replaced only on request, and a copy shares only the owner and the instance id.
     first.blixard(&["kill", "web", "db"]);
-    assert!(shell(&lab, first, "! blixard restore-vm backups --backup web 2>&1").contains("--replace"));
-    assert!(shell(&lab, first, "! blixard restore-vm backups --backup db --replace 2>&1").contains("protected"));
+    assert!(shell(&lab, first, "! blixard backup restore backups --backup web 2>&1").contains("--replace"));
+    assert!(shell(&lab, first, "! blixard backup restore backups --backup db --replace 2>&1").contains("protected"));
     shell(
         &lab,
         first,
-        "blixard snapshot create web; blixard restore-vm backups --backup web --replace; ls */data/vms/1.removed-1/layer-*
-         blixard restore-vm backups --backup web --name copy",
+        "blixard snapshot create web; blixard backup restore backups --backup web --replace; ls */data/vms/1.removed-1/layer-*
+         blixard backup restore backups --backup web --name copy",
     );
     boot(first, "web", 2);
     let is_same = identity(first, "copy").into_iter().zip(&identities[0]).map(|(copy, original)| copy == *original);
@@ -117,8 +117,8 @@ fn three_destroyed_nodes_return_from_their_backups() {
     // The name passes to another VM.
     first.write("vms/web/ctl", "set name=old\n").unwrap();
     first.write("vms/copy/ctl", "set name=web\n").unwrap();
-    assert!(shell(&lab, first, "! blixard restore-vm backups --backup web --replace 2>&1").contains("choose one"));
-    assert_eq!(shell(&lab, first, "blixard restore-vm backups --backup web --replace --name web"), "4\n");
+    assert!(shell(&lab, first, "! blixard backup restore backups --backup web --replace 2>&1").contains("choose one"));
+    assert_eq!(shell(&lab, first, "blixard backup restore backups --backup web --replace --name web"), "4\n");
     nodes.iter_mut().for_each(Node::stop);
 }
 
@@ -147,7 +147,7 @@ mod soak {
                 &lab,
                 beta,
                 &format!(
-                    "blixard restore cluster --node beta --advertise {}; cp -r alpha/data/blobs beta/data",
+                    "blixard cluster restore cluster --node beta --advertise {}; cp -r alpha/data/blobs beta/data",
                     beta.address()
                 ),
             );
@@ -161,7 +161,7 @@ mod soak {
                 shell(&lab, beta, "blixard snapshot list web | awk 'NR > 1 { print $1, $2 }'"),
                 "found-2 ready\n"
             );
-            shell(&lab, beta, "blixard backup web backups");
+            shell(&lab, beta, "blixard backup create web backups");
 
             beta.write("vms/db/ctl", "blank-disk\nset node=beta\n").unwrap();
             boot(beta, "db", 1);
@@ -178,7 +178,7 @@ mod soak {
             // A backup does not wait for a disk job whose node is down.
             gamma.kill();
             beta.write("vms/web/ctl", "remove-snapshot name=found-2\n").unwrap();
-            assert!(shell(&lab, beta, "! blixard backup web backups 2>&1").contains("is down"));
+            assert!(shell(&lab, beta, "! blixard backup create web backups 2>&1").contains("is down"));
             beta.stop();
         }
     }

@@ -30,7 +30,7 @@ fn the_last_voter_goes_on_with_its_guest_and_users_and_two_new_hosts_join() {
     let _leftovers = Leftovers::of(&nodes);
     let mut alpha = nodes.remove(0);
     let identity = lab.dir().join("ann.pem").display().to_string();
-    alpha.blixard(&["users", "add", "ann", "--role", "operator", "--out", &identity]);
+    alpha.blixard(&["user", "create", "ann", "role=operator", "--out", &identity]);
     alpha.blixard(&["launch", "tiny", "web", "memory=128M", "node=alpha"]);
     let qemu = guests(&alpha);
     let force = ["cluster", "force-quorum", "--yes"];

@@ -92,14 +92,14 @@ fn a_restored_vm_starts_although_the_only_copy_of_its_image_is_lost() {
     ctl(gamma, "start", "running");
     await_boot(gamma, 1);
     ctl(gamma, "kill", "stopped");
-    gamma.blixard(&["backup", "web", backups.to_str().unwrap()]);
+    gamma.blixard(&["backup", "create", "web", backups.to_str().unwrap()]);
     gamma.blixard(&["rm", "vms/web"]);
     wait_for("the deletion", || alpha.try_read("vms/web/status").is_err());
     gamma.write("nodes/gamma/ctl", "cordon").unwrap();
     gamma.kill();
 
     wait_for("a leader", || alpha.write("nodes/alpha/ctl", "uncordon").is_ok());
-    alpha.blixard(&["restore-vm", backups.to_str().unwrap()]);
+    alpha.blixard(&["backup", "restore", backups.to_str().unwrap()]);
     ctl(alpha, "start", "running");
     await_boot(alpha, 2);
     assert_eq!(alpha.value("images/counter/status", "nodes").unwrap(), "gamma");

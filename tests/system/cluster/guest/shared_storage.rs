@@ -234,8 +234,8 @@ mod soak {
         assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("beta"));
 
         let backups = lab.dir().join("backups");
-        alpha.blixard(&["backup", "web", backups.to_str().unwrap()]);
-        alpha.blixard(&["restore-vm", backups.to_str().unwrap(), "--name", "copy"]);
+        alpha.blixard(&["backup", "create", "web", backups.to_str().unwrap()]);
+        alpha.blixard(&["backup", "restore", backups.to_str().unwrap(), "--name", "copy"]);
         assert!(fs::read(beta.path("vms/copy/efivars")).unwrap() == variables);
         assert_eq!(entries(&shared.join("vms")).len(), 2);
         ctl(alpha, "copy", "start", "running");
@@ -281,7 +281,15 @@ mod soak {
         alpha.stop();
         let mut beta = Node::new(&lab, 1);
         (beta.hypervisor, beta.flags) = ("qemu", alpha.flags.clone());
-        beta.blixard(&["restore", backup.to_str().unwrap(), "--node", "beta", "--advertise", &beta.address()]);
+        beta.blixard(&[
+            "cluster",
+            "restore",
+            backup.to_str().unwrap(),
+            "--node",
+            "beta",
+            "--advertise",
+            &beta.address(),
+        ]);
         fs::rename(alpha.data().join("blobs"), beta.data().join("blobs")).unwrap();
         beta.start(&[]);
         wait_for("the image", || beta.write("vms/web/ctl", "start\n").is_ok());

@@ -1,4 +1,4 @@
-//! `blixard backup` and `blixard restore-vm`, between two clusters.
+//! `blixard backup` and `blixard backup restore`, between two clusters.
 
 use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::support::boot_counter;
@@ -76,7 +76,7 @@ fn crash_during_restore(node: &mut Node, dir: &str, chunk: &Path) {
     let contents = std::fs::read(chunk).unwrap();
     let supply = |pipe: OwnedFd| assert_eq!(rustix::io::write(pipe, &contents), Ok(contents.len()));
     replace_with_fifo(chunk);
-    let mut restore = node.command(&["restore-vm", dir]).stderr(Stdio::piped()).spawn().unwrap();
+    let mut restore = node.command(&["backup", "restore", dir]).stderr(Stdio::piped()).spawn().unwrap();
     // The first read verifies the backup.
     supply(await_reader(&mut restore, chunk));
     let first_vm = |node: &Node| Some(node.read("vms/list").lines().nth(1)?.split_whitespace().next()?.to_owned());
@@ -98,7 +98,7 @@ fn crash_during_restore(node: &mut Node, dir: &str, chunk: &Path) {
 /// Starts a backup, which stops in the middle of the disk until the returned pipe is closed: it reads this chunk.
 fn stalled_backup(node: &Node, dir: &str, chunk: &Path) -> (Child, OwnedFd) {
     replace_with_fifo(chunk);
-    let mut child = node.command(&["backup", "web", dir]).stdout(Stdio::null()).spawn().unwrap();
+    let mut child = node.command(&["backup", "create", "web", dir]).stdout(Stdio::null()).spawn().unwrap();
     let pipe = await_reader(&mut child, chunk);
     (child, pipe)
 }
@@ -127,7 +127,7 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
 
     // A stopped VM, through another node. Equal chunks are fetched once.
     qemu_io(&disk_file(beta, "web"), &["write -P 1 2M 3M", "write -P 2 599M 4k", "write -P 0 9M 1M"]);
-    let (first_disk, first) = (export(alpha, "first.qcow2"), alpha.blixard(&["backup", "web", dir]));
+    let (first_disk, first) = (export(alpha, "first.qcow2"), alpha.blixard(&["backup", "create", "web", dir]));
     assert_eq!(counts(&first), ["5", "3"]);
     let first = kv::value(&first, "backup").unwrap();
     let mode = |path: &str| dir_path.join(path).metadata().unwrap().mode() & 0o777;
@@ -136,7 +136,7 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     // A running VM. Its boot counter and one more chunk have changed.
     qemu_io(&disk_file(beta, "web"), &["write -P 3 3M 512"]);
     boot(alpha, 2);
-    assert_eq!(counts(&alpha.blixard(&["backup", "web", dir])), ["5", "2"]);
+    assert_eq!(counts(&alpha.blixard(&["backup", "create", "web", dir])), ["5", "2"]);
     assert!(!has_snapshot(alpha));
 
     // The VM's node is killed, and then a client. Neither adds a backup.
@@ -149,55 +149,55 @@ fn backups_are_incremental_survive_crashes_and_restore_on_another_cluster() {
     beta.start(&[]);
     wait_for("a leader", || alpha.write("vms/web/ctl", "set priority=1\n").is_ok());
     let (mut backup, _pipe) = stalled_backup(beta, dir, &chunk);
-    assert!(fails(alpha, &["backup", "web", dir]).contains("it is being backed up"));
+    assert!(fails(alpha, &["backup", "create", "web", dir]).contains("it is being backed up"));
     let elsewhere = lab.dir().join("elsewhere");
-    assert!(fails(alpha, &["backup", "web", elsewhere.to_str().unwrap()]).contains("it is being backed up"));
+    assert!(fails(alpha, &["backup", "create", "web", elsewhere.to_str().unwrap()]).contains("it is being backed up"));
     let operation = format!("operations/{}", beta.value("vms/web/status", "operations").unwrap());
     assert_eq!(beta.value(&format!("{operation}/status"), "kind").as_deref(), Some("backup"));
     backup.kill().unwrap();
     backup.wait().unwrap();
     assert_eq!(beta.read(&format!("{operation}/wait")), "failed\n");
     wait_for("the removal of the snapshot", || !has_snapshot(beta));
-    assert_eq!(alpha.blixard(&["restore-vm", dir, "--list"]).lines().count(), 1 + 2);
+    assert_eq!(alpha.blixard(&["backup", "list", dir]).lines().count(), 1 + 2);
 
     // Damage is refused with its name, and the next backup repairs it.
     let mut gamma = Node::new(&lab, 2);
     gamma.hypervisor = "qemu";
     gamma.bootstrap();
     std::fs::remove_file(&chunk).unwrap();
-    assert!(fails(&gamma, &["restore-vm", dir]).contains(&format!("{hash} is missing")));
+    assert!(fails(&gamma, &["backup", "restore", dir]).contains(&format!("{hash} is missing")));
     std::fs::write(&chunk, zstd::bulk::compress(&vec![9; 1 << 20], 0).unwrap()).unwrap();
-    assert!(fails(&gamma, &["restore-vm", dir, "--check"]).contains(&format!("{hash} is damaged")));
-    let repair = beta.blixard(&["backup", "web", dir]);
+    assert!(fails(&gamma, &["backup", "verify", dir]).contains(&format!("{hash} is damaged")));
+    let repair = beta.blixard(&["backup", "create", "web", dir]);
     assert_eq!(["fetched", "repaired"].map(|key| kv::value(&repair, key)), [Some("1"); 2]);
     assert!(!has_snapshot(beta));
-    assert_eq!(gamma.blixard(&["restore-vm", dir, "--check"]).matches(" ok\n").count(), 3);
+    assert_eq!(gamma.blixard(&["backup", "verify", dir]).matches(" ok\n").count(), 3);
     ctl(alpha, "kill", "stopped");
 
     // No node can take this VM's disk, which shows only after the VM and its image have been created.
-    assert!(fails(&gamma, &["restore-vm", dir, "labels=none"]).contains("no VM was created"));
+    assert!(fails(&gamma, &["backup", "restore", dir, "labels=none"]).contains("no VM was created"));
     assert_eq!(gamma.read("vms/list").lines().count(), 1);
     assert!(!gamma.read("images/list").contains("restored-disk"));
 
     let last_chunk = [vec![2; 4096], vec![0; (1 << 20) - 4096]].concat();
     crash_during_restore(&mut gamma, dir, &chunk_path(&dir_path, &hex(Sha256::digest(last_chunk))));
-    gamma.blixard(&["restore-vm", dir, "--backup", first, "--name", "first"]);
+    gamma.blixard(&["backup", "restore", dir, "--backup", first, "--name", "first"]);
     assert_restored(&gamma, "first", &first_disk);
-    gamma.blixard(&["restore-vm", dir]);
+    gamma.blixard(&["backup", "restore", dir]);
     assert_restored(&gamma, "web", &export(alpha, "second.qcow2"));
     assert_eq!(gamma.read("vms/web/userdata"), "#cloud-config\na: !b\n");
     assert!(std::fs::read(gamma.path("vms/web/efivars")).unwrap() == variables);
     boot(&gamma, 3);
     ctl(&gamma, "kill", "stopped");
 
-    assert!(fails(alpha, &["restore-vm", dir]).contains("already exists"));
-    alpha.blixard(&["restore-vm", dir, "--backup", first, "--name", "first"]);
+    assert!(fails(alpha, &["backup", "restore", dir]).contains("already exists"));
+    alpha.blixard(&["backup", "restore", dir, "--backup", first, "--name", "first"]);
     assert_eq!(alpha.value("vms/first/status", "image").as_deref(), Some("counter"));
     beta.read("sync");
     assert_restored(beta, "first", &first_disk);
 
     // This backup names an image, a pool, a node and a CD-ROM that do not exist.
-    gamma.blixard(&["restore-vm", FORMAT_1]);
+    gamma.blixard(&["backup", "restore", FORMAT_1]);
     let zeros = ["read -P 0 0 1M", "read -P 0 2M 1M", "read -P 0 512M 1M"];
     qemu_io(&disk_file(&gamma, "old"), &[zeros, ["read -P 1 1M 1M", "read -P 1 3M 1M", "read -P 2 513M 4k"]].concat());
     assert_eq!(gamma.read("vms/old/userdata"), "#!/bin/sh\necho restored\n");

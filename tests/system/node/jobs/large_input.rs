@@ -147,7 +147,8 @@ fn large_input_is_restored_from_a_backup_and_from_a_data_directory() {
     old.stop();
     let restore = |from: &Path, data: &Path, argument: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-        let output = command.arg("restore").arg(from).arg("--data").arg(data).arg(argument).output().unwrap();
+        let output =
+            command.args(["cluster", "restore"]).arg(from).arg("--data").arg(data).arg(argument).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
     let (file, bad, nowhere) = (dir.path().join("backup"), dir.path().join("bad"), dir.path().join("nowhere"));
@@ -186,7 +187,7 @@ fn a_backup_keeps_its_size_when_input_is_removed_before_it_is_read() {
     backup.read_to_end(&mut data).unwrap();
     assert_eq!(data.len() as u64, size);
     std::fs::write(dir.path().join("backup"), data).unwrap();
-    let (code, output) = shell(&node, dir.path(), "blixard restore $D/backup --check");
+    let (code, output) = shell(&node, dir.path(), "blixard cluster restore $D/backup --check");
     assert!(code == 0 && output.contains("lack some of their input and cannot be retried: 1\n"), "{output}");
 }
 

@@ -151,7 +151,12 @@ fn an_admin_replaces_another_users_secret_only_with_any_owner() {
     let prefix = format!("cd {} && export BLIXARD_DATA={}", node.dir().display(), node.data().display());
     let admin = format!("blixard --at {}", secure.unix());
     let ann = format!("blixard --at {} --identity ann.pem", secure.tls());
-    sh(node, &format!("{prefix} && {admin} users add ann --role operator && echo one | {ann} secret set token"));
+    sh(
+        node,
+        &format!(
+            "{prefix} && {admin} user create ann role=operator --out ann.pem && echo one | {ann} secret set token"
+        ),
+    );
     let set = format!("echo two | {admin} secret set token");
     let status = || sh(node, &format!("{admin} cat secrets/token/status"));
     assert!(sh_error(node, &set).contains("belongs to user 'ann'"));

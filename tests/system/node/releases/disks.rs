@@ -26,7 +26,7 @@ fn data_dir_keeps_its_disks_snapshots_image_secret_state_and_history() {
     node.start();
     check_replicated_data(&node);
     assert_eq!(run(&node, fixture_text("token").trim(), "get /tree/me | grep '^user '"), "user ann\n");
-    assert_eq!(run(&node, "", "blixard restore-vm ../vm-backups --name restored publish= 2> /dev/null"), "4\n");
+    assert_eq!(run(&node, "", "blixard backup restore ../vm-backups --name restored publish= 2> /dev/null"), "4\n");
 
     let recorded = fixture_text("disks.sha256");
     let lines = recorded.lines().map(|line| line.split_once(' ').unwrap());
@@ -44,7 +44,7 @@ fn data_dir_keeps_its_disks_snapshots_image_secret_state_and_history() {
 fn backup_and_key_restore_the_secret_state_and_history() {
     let mut node = node_at(RECORDED.parse().unwrap(), &["--http", "127.0.0.1:0"]);
     let mut restore = Command::new(BLIXARD);
-    restore.arg("restore").arg(fixture("backup")).arg("--key").arg(fixture("key"));
+    restore.args(["cluster", "restore"]).arg(fixture("backup")).arg("--key").arg(fixture("key"));
     restore.arg("--data").arg(node.data()).args(["--node", "n1"]);
     let output = restore.envs(node.environment.clone()).output().unwrap();
     assert!(output.status.success(), "{output:?}");

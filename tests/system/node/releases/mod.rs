@@ -104,7 +104,12 @@ fn backup_of_every_release_restores_without_loss() {
         let expected = Expected::of(release);
         let mut node = node_at(expected.time(), &[]);
         let mut restore = Command::new(BLIXARD);
-        restore.arg("restore").arg(release.path("backup")).arg("--data").arg(node.data()).args(["--node", "n1"]);
+        restore
+            .args(["cluster", "restore"])
+            .arg(release.path("backup"))
+            .arg("--data")
+            .arg(node.data())
+            .args(["--node", "n1"]);
         let output = restore.envs(node.environment.clone()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         assert_eq!(stamp(&node), Some(ENTRY_FORMAT));
@@ -208,7 +213,7 @@ fn a_newer_or_unknown_stamp_is_refused_before_anything_is_touched() {
         std::fs::write(node.data().join("format"), &text).unwrap();
         let reason = format!("has format '{text}'");
         assert_eq!(files_changed_by_refused_start(&node, &reason), [""; 0]);
-        let restore = Command::new(BLIXARD).args(["restore", "--check"]).arg(node.data()).output().unwrap();
+        let restore = Command::new(BLIXARD).args(["cluster", "restore", "--check"]).arg(node.data()).output().unwrap();
         assert!(!restore.status.success() && String::from_utf8_lossy(&restore.stderr).contains(&reason), "{restore:?}");
     }
 }
