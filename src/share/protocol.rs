@@ -2,8 +2,8 @@
 //!
 //! The server answers each [`Request`] in order with one [`Message::Reply`], after the changes that it has caused.
 //!
-//! Running guests keep their agent through an upgrade, and users their client, so the protocol only grows. Version 2
-//! (`share=2` in `dial`) appends variants, and puts new fields after a message, where version 1 ignores them.
+//! Running guests keep their agent through an upgrade, and users their client, so the protocol only grows: it
+//! appends variants, and puts new fields after a message. This is its version 2 (`share=2` in `dial`).
 
 use std::ffi::{OsStr, OsString};
 use std::hash::{Hash, Hasher};
@@ -27,13 +27,6 @@ pub(crate) const NAME_BYTES_MAX: usize = 255;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// The only reason in [`Request::Mounted`] that no longer holds after the guest's next boot.
 pub const SHUTTING_DOWN: &str = "it is shutting down";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Version {
-    One = 1,
-    /// Has locks, and everything else from [`Request::Watch`] and [`Message::Found`] on.
-    Two = 2,
-}
 
 /// Identifies a file under all its names. Unlike an inode number, it is not reused.
 pub type FileId = u64;
@@ -182,18 +175,18 @@ pub enum Notice {
     CoversOuterShare,
     /// The mount point could not be made immutable, for this reason.
     Unsealed(String),
-    /// A service has started without this share. It needs [`MountExtras::knows_service_notice`].
+    /// A service has started without this share.
     ServiceStartedBefore,
-    /// The guest could not store that this share will return, for this reason. It needs the same.
+    /// The guest could not store that this share will return, for this reason.
     Unrecorded(String),
-    /// The guest has kept the mount of a lost connection, and its programs go on using it. It needs the same.
+    /// The guest has kept the mount of a lost connection, and its programs go on using it.
     Resumed,
     /// This file of the share has lost a write, or a program's descriptor for it has ended. The path is empty for a
     /// deleted file. It follows [`Notice::Resumed`].
     Harmed(OsString),
-    /// The mount of a lost share has given way to this one. It needs the same.
+    /// The mount of a lost share has given way to this one.
     NewMount,
-    /// A share with `--keep` ends while programs use it. Unlike the others, it comes last. It needs the same.
+    /// A share with `--keep` ends while programs use it. Unlike the others, it comes last.
     StillInUse,
 }
 
@@ -289,23 +282,20 @@ pub struct MountSpec {
     pub is_read_only: bool,
     /// The `USER[:GROUP]` to whom the files appear to belong; root if it is empty.
     pub user: String,
-    /// The directories that the guest replaces with its own. Those outside `path` are absolute, and need version 2.
+    /// The directories that the guest replaces with its own. Those outside `path` are absolute.
     pub local: Vec<PathBuf>,
     /// [`send_message`] appends them to the message.
     #[serde(skip)]
     pub extras: MountExtras,
 }
 
-/// What version 2 adds to a [`MountSpec`].
+/// The fields of a [`MountSpec`] that follow its message.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountExtras {
     /// The server's machine and directory, which the server fills in.
     pub origin: Option<String>,
     /// The client mounts the directory again after a reboot.
     pub is_kept: bool,
-    /// The server can decode [`Notice::ServiceStartedBefore`] and later ones. [`send_message`] appends this field.
-    #[serde(skip)]
-    pub knows_service_notice: bool,
 }
 
 /// Tells the guest what its kernel has to forget.
@@ -368,19 +358,18 @@ impl Change {
     }
 }
 
-/// The contents of [`Message::Start`], and the server's version.
+/// The contents of [`Message::Start`].
 #[derive(Debug, Clone)]
 pub struct Start {
     pub spec: MountSpec,
     pub root: Attributes,
-    pub version: Version,
 }
 
 impl Start {
     /// Reads nothing beyond the message.
     pub fn receive(input: &mut impl Read) -> io::Result<Start> {
         match receive_message(input)? {
-            (Message::Start(spec, root), version) => Ok(Start { spec, root, version }),
+            Message::Start(spec, root) => Ok(Start { spec, root }),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -390,7 +379,7 @@ impl Start {
         self.spec == other.spec && (self.root.device, self.root.inode) == (other.root.device, other.root.inode)
     }
 
-    /// Sends it as a server of the current version would.
+    /// Sends it as a server would.
     pub fn send(&self, output: &mut impl Write) -> io::Result<()> {
         send_message(output, Message::Start(self.spec.clone(), self.root.clone()))
     }
@@ -410,26 +399,23 @@ pub(crate) fn send_message(output: &mut impl Write, mut message: Message) -> io:
     let inodes =
         Vec::from_iter(message.all_attributes().iter().map(|attributes| (attributes.device, attributes.inode)));
     match &message {
-        Message::Start(spec, _) => send(output, &(&message, inodes, &spec.extras, spec.extras.knows_service_notice)),
+        // The agent of 0.7.0 sends all notices only if `true` follows.
+        Message::Start(spec, _) => send(output, &(&message, inodes, &spec.extras, true)),
         _ => send(output, &(&message, inodes)),
     }
 }
 
-/// Also returns the server's version.
-pub(crate) fn receive_message(input: &mut impl Read) -> io::Result<(Message, Version)> {
+pub(crate) fn receive_message(input: &mut impl Read) -> io::Result<Message> {
     let frame = read_frame(input)?;
-    let (mut message, rest) = postcard::take_from_bytes::<Message>(&frame).map_err(malformed)?;
-    let version = if rest.is_empty() { Version::One } else { Version::Two };
-    let (inodes, rest) = postcard::take_from_bytes::<Vec<(u64, u64)>>(rest).unwrap_or_default();
+    let ((mut message, inodes), rest) =
+        postcard::take_from_bytes::<(Message, Vec<(u64, u64)>)>(&frame).map_err(malformed)?;
     if let Message::Start(spec, _) = &mut message {
-        let (extras, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        spec.extras = MountExtras { knows_service_notice: postcard::from_bytes(rest).unwrap_or(false), ..extras };
+        (spec.extras, _) = postcard::take_from_bytes(rest).map_err(malformed)?;
     }
-    let mut inodes = inodes.into_iter();
-    for attributes in message.all_attributes() {
-        (attributes.device, attributes.inode) = inodes.next().unwrap_or((0, attributes.id));
+    for (attributes, inode) in message.all_attributes().into_iter().zip(inodes) {
+        (attributes.device, attributes.inode) = inode;
     }
-    Ok((message, version))
+    Ok(message)
 }
 
 fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
@@ -454,19 +440,15 @@ fn malformed(_: postcard::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    /// A change of the file with id 7, as version 1 encodes it.
-    const RELEASED: [u8; 20] = [16, 0, 0, 0, 2, 1, 1, 7, 0, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+    /// A change of the file with id 7 and inode 42, as 0.7.0 encodes it.
+    const RELEASED: [u8; 23] = [19, 0, 0, 0, 2, 1, 1, 7, 0, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 42];
 
     #[test]
-    fn version_two_only_appends_to_a_released_message() {
-        let (mut message, version) = receive_message(&mut &RELEASED[..]).unwrap();
-        assert_eq!((message.all_attributes()[0].inode, version), (7, Version::One));
-
-        message.all_attributes()[0].inode = 42;
+    fn a_released_message_keeps_its_encoding() {
+        let mut message = receive_message(&mut &RELEASED[..]).unwrap();
+        assert_eq!(message.all_attributes()[0].inode, 42);
         let mut frame = Vec::new();
         send_message(&mut frame, message).unwrap();
-        assert!(frame[4..].starts_with(&RELEASED[4..]));
-        let (mut message, version) = receive_message(&mut &frame[..]).unwrap();
-        assert_eq!((message.all_attributes()[0].inode, version), (42, Version::Two));
+        assert_eq!(frame, RELEASED);
     }
 }

@@ -10,7 +10,7 @@ use blixard_client::Cluster;
 use blixard_client::internal::attribute;
 use blixard_command::failure::Failure;
 use blixard_command::output::print_error;
-use blixard_share::protocol::{MountSpec, Version};
+use blixard_share::protocol::MountSpec;
 use clap::Args;
 use rustix::fs::Mode;
 use std::path::{Path, PathBuf};
@@ -62,10 +62,8 @@ impl Cpu {
         let run_in = async |vm: &str| {
             let vm = client.vm(vm).view().await?;
             let share = Membership::join(client, program, &vm, &exports).await?;
-            let mut place = vec![attribute("share", &share.session), attribute("cwd", cwd)];
-            if share.version >= Version::Two {
-                place.push(format!("umask={:03o}", umask().bits()));
-            }
+            let umask = format!("umask={:03o}", umask().bits());
+            let place = [attribute("share", &share.session), attribute("cwd", cwd), umask];
             share.keep_during(exec::run(client, &vm.id.to_string(), &self.exec, &self.command, &place)).await
         };
         let source = match (&self.image, &self.fork, self.operands.as_slice()) {

@@ -17,7 +17,7 @@ use rustix::fs::CWD;
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use rustix::mount::{mount_bind, mount_change, move_mount, open_tree, unmount};
 
-use super::file_system::{FileSystem, Layout};
+use super::file_system::FileSystem;
 use super::kept::KeptPoints;
 use super::link::Recipient;
 use super::lost::LostShares;
@@ -48,10 +48,9 @@ struct State {
 }
 
 impl CommonFileSystem {
-    /// The shares that have the same key belong in one file system. None if this share needs its own, because its
-    /// client is of version 1.
-    pub fn key(start: &Start) -> Option<u64> {
-        Some(hashed_id(Origin::of_share(&start.spec)?.machine))
+    /// The shares that have the same key belong in one file system.
+    pub fn key(start: &Start) -> io::Result<u64> {
+        Ok(hashed_id(Origin::of_share(&start.spec)?.machine))
     }
 
     /// Only root may be able to reach `point`, which this creates and removes. `records` should outlast a reboot.
@@ -72,10 +71,8 @@ impl CommonFileSystem {
 
     /// Call this before a share gets a namespace of its own. An old kernel cannot add the root to that later.
     pub fn prepare(&self, start: &Start) -> io::Result<()> {
-        if is_kernel_old()
-            && let Some(origin) = Origin::of_share(&start.spec)
-        {
-            self.file_system(start, &origin)?;
+        if is_kernel_old() {
+            self.file_system(start, &Origin::of_share(&start.spec)?)?;
         }
         Ok(())
     }
@@ -138,7 +135,7 @@ impl CommonFileSystem {
         let file_system = self.home.visit(&self.proc, || {
             let _left_by_a_killed_process = unmount(&self.point, UnmountFlags::DETACH);
             fs::create_dir_all(&self.point)?;
-            let file_system = FileSystem::mount(&origin.common_source(), &self.point, Layout::SeveralShares, start)?;
+            let file_system = FileSystem::mount(&origin.common_source(), &self.point, start)?;
             file_system.start()?;
             // Otherwise its unmount would propagate to the mounts inside the shares.
             mount_change(&self.point, MountPropagationFlags::PRIVATE)?;

@@ -1,4 +1,4 @@
-//! A FUSE file system, which serves one share or several.
+//! The FUSE file system that serves the shares of one client machine. See [`super::common`].
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -14,26 +14,16 @@ use parking_lot::Mutex;
 
 use super::fuse::Router;
 use super::move_guard::Examinations;
-use super::nodes::{KernelCache, Node, ShareNumber};
+use super::nodes::{KernelCache, ShareNumber};
 use super::origin::ShareMount;
 use super::replies::Replies;
 use super::shares::Shares;
 use super::{FS_TYPE, MOUNT_FLAGS, THREAD};
-use crate::protocol::{DATA_BYTES_MAX, ROOT, Start, Version};
+use crate::protocol::{DATA_BYTES_MAX, Start};
 
-/// The requests that can wait for the server at once.
-const THREADS_FOR_ONE_SHARE: usize = 4;
-/// More, so that the requests to one stopped client leave some for the other shares.
-const THREADS_FOR_SEVERAL_SHARES: usize = 16;
+/// The requests that can wait for a server at once. Those to one stopped client must leave some for the other shares.
+const THREADS: usize = 16;
 const FIRST_SHARE: ShareNumber = 1;
-
-#[derive(Clone, Copy)]
-pub(super) enum Layout {
-    /// The root is that of the only share.
-    OneShare,
-    /// See [`super::common`].
-    SeveralShares,
-}
 
 pub(super) struct FileSystem {
     pub(super) shares: Arc<Shares>,
@@ -51,7 +41,7 @@ pub(super) struct FileSystem {
 
 impl FileSystem {
     /// Requests wait until [`FileSystem::start`].
-    pub(super) fn mount(source: &str, path: &Path, layout: Layout, first: &Start) -> io::Result<FileSystem> {
+    pub(super) fn mount(source: &str, path: &Path, first: &Start) -> io::Result<FileSystem> {
         let device = File::options().read(true).write(true).open("/dev/fuse")?;
         let options = CString::new(format!(
             "fd={},rootmode=40000,user_id=0,group_id=0,allow_other,default_permissions,max_read={DATA_BYTES_MAX}",
@@ -59,14 +49,10 @@ impl FileSystem {
         ))?;
         rustix::mount::mount(source, path, FS_TYPE, MOUNT_FLAGS, options.as_c_str())?;
 
-        let (root, threads) = match layout {
-            Layout::OneShare => (Node::File(FIRST_SHARE, ROOT), THREADS_FOR_ONE_SHARE),
-            Layout::SeveralShares => (Node::Top, THREADS_FOR_SEVERAL_SHARES),
-        };
-        let shares = Arc::new(Shares::new(root));
-        let router = Router { shares: shares.clone(), has_locks: first.version >= Version::Two };
+        let shares = Arc::new(Shares::new());
+        let router = Router { shares: shares.clone() };
         let mut config = Config::default();
-        config.n_threads = Some(threads);
+        config.n_threads = Some(THREADS);
         let session = Session::from_fd(router, device.try_clone()?.into(), SessionACL::All, config)?;
         Ok(FileSystem {
             shares,
@@ -118,14 +104,14 @@ impl FileSystem {
             }
         }
         for share in self.shares.all() {
-            if share.names.move_guard.as_ref().is_some_and(|guard| guard.update(all.clone())) {
+            if share.names.move_guard.update(all.clone()) {
                 // The guard must see each stat(2) from now on.
                 share.files.link.invalidate_attributes();
             }
         }
     }
 
-    /// Frees the kernel's memory for a share that was one of several.
+    /// Frees the kernel's memory for a share that has ended.
     pub(super) fn invalidate(&self, share: ShareNumber) {
         let _not_cached = self.notifier.inval_entry(INodeNo::ROOT, share.to_string().as_ref());
     }

@@ -14,7 +14,7 @@ use super::kept::KeptPoints;
 use super::link::{Link, Recipient};
 use super::prefetch::is_small_file;
 use super::replica::{Contents, Inode, Open};
-use crate::protocol::{FileId, Handle, NAME_BYTES_MAX, NewFile, Place, Reply, Request, Target, Version};
+use crate::protocol::{FileId, Handle, NAME_BYTES_MAX, NewFile, Place, Reply, Request, Target};
 
 /// Most readers are done by then, and cost the server nothing.
 const HOLD_DELAY: Duration = Duration::from_millis(50);
@@ -117,7 +117,7 @@ impl Files {
     }
 
     pub(super) fn needs_watch(&self, inode: &Inode) -> bool {
-        inode.attributes.kind().is_dir() && inode.entries.is_none() && self.link.version >= Version::Two
+        inode.attributes.kind().is_dir() && inode.entries.is_none()
     }
 
     /// Lists a directory, or only watches it if it is large. True if it is listed.
@@ -129,7 +129,7 @@ impl Files {
         let size = inode.attributes.size;
         let has_few_lookups = u64::from(inode.lookups) < size / DIRECTORY_BYTES_PER_LOOKUP;
         drop(inode);
-        if size > LARGE_DIRECTORY_BYTES && has_few_lookups && self.link.version >= Version::Two {
+        if size > LARGE_DIRECTORY_BYTES && has_few_lookups {
             self.watch(dir)?;
             return Ok(false);
         }

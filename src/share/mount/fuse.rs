@@ -26,15 +26,13 @@ const ENDED: Errno = Errno::ENOTCONN;
 
 pub(super) struct Router {
     pub(super) shares: Arc<Shares>,
-    /// False for a client of version 1.
-    pub(super) has_locks: bool,
 }
 
 impl Filesystem for Router {
     fn init(&mut self, _: &Caller, config: &mut KernelConfig) -> io::Result<()> {
-        let mut wanted = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_PARALLEL_DIROPS;
-        // Without these, the kernel keeps the locks, and they hold only within this mount.
-        wanted.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.has_locks);
+        // Without these, the kernel would keep the locks, and they would hold only within this mount.
+        let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
+        let wanted = InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_PARALLEL_DIROPS | locks;
         if config.add_capabilities(wanted).is_err() || config.set_max_write(DATA_BYTES_MAX).is_err() {
             return Err(io::Error::other("the kernel's FUSE is too old"));
         }

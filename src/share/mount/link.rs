@@ -16,7 +16,7 @@ use super::events::Batch;
 use super::prefetch::Prefetcher;
 use super::replica::{Invalidation, Replica};
 use super::stream::{Connection, EndSignal, Stream};
-use crate::protocol::{self, FileId, Handle, Message, Reply, Request, Start, Version};
+use crate::protocol::{self, FileId, Handle, Message, Reply, Request, Start};
 
 /// The connection is cut if a request is pending and nothing arrives for this long, or at most twice that.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -69,8 +69,6 @@ pub(super) struct State {
 }
 
 pub(super) struct Link {
-    /// The version of the protocol that the server speaks.
-    pub(super) version: Version,
     is_kept: bool,
     /// Locked before `state`.
     output: Mutex<Option<BufWriter<Stream>>>,
@@ -105,7 +103,6 @@ impl Link {
             delayed_opens: HashMap::new(),
         };
         Ok(Link {
-            version: start.version,
             is_kept: start.spec.extras.is_kept,
             output: Mutex::default(),
             end_signal: EndSignal::new()?,
@@ -239,7 +236,7 @@ impl Link {
     }
 
     fn receive_messages(&self, mut input: impl Read) {
-        while let Ok((message, _)) = protocol::receive_message(&mut input) {
+        while let Ok(message) = protocol::receive_message(&mut input) {
             let state = &mut *self.state();
             state.messages += 1;
             match message {

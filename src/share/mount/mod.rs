@@ -39,11 +39,11 @@ use std::sync::Arc;
 
 use blixard_util::task::TaskKind;
 use parking_lot::Mutex;
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::MountFlags;
 
 use crate::protocol::{Notice, Place, ROOT, Request, Start};
 pub use common::CommonFileSystem;
-use file_system::{FileSystem, Layout};
+use file_system::FileSystem;
 use files::Files;
 use frontend::Frontend;
 use invented::InventedUse;
@@ -89,7 +89,7 @@ pub struct Share {
     /// Parents come first.
     invented: Vec<InventedUse>,
     member: Option<Member>,
-    /// Set for a share that all processes see, in a common file system.
+    /// Set for a share that all processes see.
     kept: Option<Arc<KeptPoints>>,
     /// The guest's programs expect the share to return.
     is_lost: bool,
@@ -100,7 +100,6 @@ pub struct Share {
 struct Member {
     file_system: Arc<FileSystem>,
     number: ShareNumber,
-    is_alone: bool,
 }
 
 impl Share {
@@ -124,52 +123,35 @@ impl Share {
         })
     }
 
-    /// Mounts it in this thread's namespace. All files appear to have the uid and gid of `owner`. Without `common`, the
-    /// share is a file system of its own. A client that returns gets the mount that it has lost.
-    pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles, common: Option<&CommonFileSystem>) -> io::Result<()> {
+    /// Mounts it in this thread's namespace. All files appear to have the uid and gid of `owner`. A client that returns
+    /// gets the mount that it has lost.
+    pub fn mount(&mut self, owner: (u32, u32), local: LocalFiles, common: &CommonFileSystem) -> io::Result<()> {
         let spec = self.start.spec.clone();
-        if let Some(common) = common
-            && let Some(lost) = common.take_lost(&self.start)?
-        {
+        if let Some(lost) = common.take_lost(&self.start)? {
             return self.resume(lost);
         }
         self.connect()?;
         self.spawn(Link::cut_when_silent)?;
-        let mounting = match common {
-            Some(common) if !spec.is_private => Some(common.make_way(spec.path.as_ref())?),
-            _ => None,
-        };
+        let mounting = if spec.is_private { None } else { Some(common.make_way(spec.path.as_ref())?) };
         let path = self.mount_point.insert(MountPoint::prepare(&spec, &mut self.invented)?).path.clone();
-        if let Some(common) = common.filter(|_| !spec.is_private) {
+        if !spec.is_private {
             self.record(common.kept.clone(), &path)?;
         }
         let proc = local.proc.clone();
         let local = self.local_directories(&path, local)?;
 
-        let origin = Origin::of_share(&spec);
-        let common = common.zip(origin.as_ref());
-        let file_system = match common {
-            Some((common, origin)) => common.file_system(&self.start, origin)?,
-            None => {
-                let source = spec.extras.origin.as_deref().unwrap_or("blixard");
-                Arc::new(FileSystem::mount(source, &path, Layout::OneShare, &self.start)?)
-            }
-        };
+        let origin = Origin::of_share(&spec)?;
+        let file_system = common.file_system(&self.start, &origin)?;
         let replies = file_system.new_replies(owner)?;
-        let member =
-            Member { file_system: file_system.clone(), number: replies.cache.share, is_alone: common.is_none() };
+        let member = Member { file_system: file_system.clone(), number: replies.cache.share };
         self.member = Some(member.clone());
         let examinations = file_system.examinations.clone();
-        let guard = origin.clone().map(|origin| MoveGuard::new(proc.clone(), origin, path.clone(), examinations));
+        let guard = MoveGuard::new(proc.clone(), origin.clone(), path.clone(), examinations);
         let frontend = self.start_frontend(&path, replies, local.clone(), guard)?;
         let files = frontend.files.clone();
         file_system.shares.add(member.number, frontend);
         file_system.start()?;
-        let own_root = match common {
-            Some((common, origin)) => common.bind(member.number, origin, &path)?,
-            None => own_mount::copy_mount(&path)?,
-        };
-        self.own_mount.attach(own_root);
+        self.own_mount.attach(common.bind(member.number, &origin, &path)?);
         if spec.is_read_only {
             rustix::mount::mount_remount(&path, MOUNT_FLAGS | MountFlags::BIND | MountFlags::RDONLY, "")?;
         }
@@ -178,7 +160,7 @@ impl Share {
             self.notify(notice);
         }
         let replaces_mount = !spec.is_private && self.mount_point.as_ref().is_some_and(|point| point.had_lost_share);
-        if replaces_mount && spec.extras.knows_service_notice {
+        if replaces_mount {
             self.notify(Notice::NewMount);
         }
 
@@ -214,11 +196,9 @@ impl Share {
         let Some(files) = &self.files else { return Ok(()) };
         // If this connection is lost too, `serve` finds that out.
         let Ok(harmed) = resume::resume(files) else { return Ok(()) };
-        if self.start.spec.extras.knows_service_notice {
-            self.notify(Notice::Resumed);
-            for path in harmed.into_iter().take(HARMED_FILES_REPORTED_MAX) {
-                self.notify(Notice::Harmed(path.into()));
-            }
+        self.notify(Notice::Resumed);
+        for path in harmed.into_iter().take(HARMED_FILES_REPORTED_MAX) {
+            self.notify(Notice::Harmed(path.into()));
         }
         Ok(())
     }
@@ -246,9 +226,7 @@ impl Share {
             return kept.add(path);
         }
         // Any other share has its seal, and a full or read-only disk must not stop it.
-        if let Err(error) = kept.write(path)
-            && self.start.spec.extras.knows_service_notice
-        {
+        if let Err(error) = kept.write(path) {
             self.notify(Notice::Unrecorded(error.to_string()));
         }
         Ok(())
@@ -286,7 +264,7 @@ impl Share {
         path: &Path,
         replies: Replies,
         local: Vec<Arc<LocalDirectory>>,
-        move_guard: Option<MoveGuard>,
+        move_guard: MoveGuard,
     ) -> io::Result<Frontend> {
         let own_mount = self.own_mount.clone();
         let nesting = self.kept.clone().map(|kept| (path.to_owned(), kept));
@@ -315,7 +293,7 @@ impl Share {
             move_guard,
             listings: Mutex::default(),
         };
-        let origin_depth = Origin::of_share(&self.start.spec).map_or(0, |origin| origin.names().count());
+        let origin_depth = Origin::of_share(&self.start.spec)?.names().count();
         let kept_at = self.start.spec.extras.is_kept.then(|| path.to_owned());
         Ok(Frontend { files, names, locks, replies, own_mount, origin_depth, kept_at, start: self.start.clone() })
     }
@@ -360,7 +338,7 @@ impl Share {
     pub fn serve(mut self, mounted: Result<(), String>, before_end: impl FnOnce()) -> Option<Share> {
         let is_mounted = mounted.is_ok();
         let is_kept = self.start.spec.extras.is_kept;
-        // Only a common file system lets a client find its share again.
+        // Only a share that all processes see can be found again.
         let awaits_return = is_mounted && is_kept && self.kept.is_some();
         self.link.state().awaits_return = awaits_return;
         let _fails_the_send = self.connect();
@@ -378,7 +356,7 @@ impl Share {
             self.is_lost = true;
             return Some(self);
         }
-        if is_kept && self.start.spec.extras.knows_service_notice && self.is_in_use() {
+        if is_kept && self.is_in_use() {
             self.notify(Notice::StillInUse);
         }
         let unfinished = self.link.state().replica.open_for_writing();
@@ -424,14 +402,11 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.link.end();
-        let mut flags = UnmountFlags::DETACH;
         if let Some(member) = &self.member {
             member.file_system.remove(member.number);
-            // This aborts the whole file system.
-            flags.set(UnmountFlags::FORCE, member.is_alone);
         }
         if let Some(mount_point) = &self.mount_point {
-            mount_point.unmount(flags, !self.is_lost);
+            mount_point.unmount(!self.is_lost);
             if let Some(kept) = &self.kept {
                 if !self.is_lost {
                     kept.remove(&mount_point.path);
@@ -445,9 +420,7 @@ impl Drop for Share {
         if self.start.spec.is_private {
             self.invented.drain(..).rev().for_each(InventedUse::end);
         }
-        if let Some(member) = &self.member
-            && !member.is_alone
-        {
+        if let Some(member) = &self.member {
             member.file_system.invalidate(member.number);
         }
     }

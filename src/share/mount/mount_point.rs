@@ -57,10 +57,10 @@ impl MountPoint {
     }
 
     /// After a lost connection the guard stays, because the programs that write there expect the share to return.
-    pub(super) fn unmount(&self, flags: UnmountFlags, is_clean_end: bool) {
+    pub(super) fn unmount(&self, is_clean_end: bool) {
         // If root has unmounted the share, the path may lead to another mount.
         if self.is_private || has_share(&self.path) {
-            let _gone_already = unmount(&self.path, flags);
+            let _gone_already = unmount(&self.path, UnmountFlags::DETACH);
         }
         if is_clean_end && !self.is_private {
             release(&self.path);

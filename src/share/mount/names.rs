@@ -14,7 +14,7 @@ use super::own_mount::OwnMount;
 use super::pins::Pins;
 use super::replies::{Body, Entry, Replies};
 use super::staging::{Before, Staging};
-use crate::protocol::{FileId, Handle, NewFile, Place, ROOT, Version};
+use crate::protocol::{FileId, Handle, NewFile, Place, ROOT};
 
 pub(super) struct Names {
     pub(super) files: Arc<Files>,
@@ -23,8 +23,7 @@ pub(super) struct Names {
     pub(super) staging: Arc<Staging>,
     pub(super) pins: Pins,
     pub(super) local: Vec<Arc<LocalDirectory>>,
-    /// None for a client of version 1, which does not name its directory.
-    pub(super) move_guard: Option<MoveGuard>,
+    pub(super) move_guard: MoveGuard,
     /// The names that each open directory had at its first read. Offsets refer to them.
     pub(super) listings: Mutex<HashMap<Handle, Arc<[OsString]>>>,
 }
@@ -74,7 +73,7 @@ impl Names {
     fn find_for_use(&self, caller: &Caller, place: &Place) -> Result<FileId, Errno> {
         let known = self.existing(place)?;
         let is_steady = self.files.inode(known).is_ok_and(|inode| !inode.is_volatile());
-        if is_steady || self.files.link.version == Version::One || self.own_mount.is_caller(caller.pid()) {
+        if is_steady || self.own_mount.is_caller(caller.pid()) {
             return Ok(known);
         }
         // The server cannot open a symbolic link, or a file that the user may not read.
@@ -119,7 +118,10 @@ impl Names {
 
     /// None unless another mount has this file at a second path. Also None for a directory.
     fn guard_of(&self, id: FileId) -> Option<&MoveGuard> {
-        let guard = self.move_guard.as_ref().filter(|guard| guard.has_overlaps())?;
+        let guard = &self.move_guard;
+        if !guard.has_overlaps() {
+            return None;
+        }
         let replica = &self.files.link.state().replica;
         let inode = replica.get(id).ok().filter(|inode| !inode.attributes.kind().is_dir())?;
         let mut paths = inode.names.iter().filter_map(|place| replica.path(place));

@@ -13,7 +13,7 @@ pub(super) type ShareNumber = u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Node {
-    /// The root of a file system with several shares.
+    /// The root of the file system.
     Top,
     /// A directory so many levels above the root of a share.
     Above(ShareNumber, usize),
@@ -29,9 +29,9 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub(super) fn new(root: Node) -> Nodes {
+    pub(super) fn new() -> Nodes {
         let mut nodes = Nodes { by_id: HashMap::new(), ids: HashMap::new(), last_id: 0 };
-        nodes.add_reference(root);
+        nodes.add_reference(Node::Top);
         nodes
     }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_node_lasts_until_the_kernel_has_forgotten_each_reply() {
-        let mut nodes = Nodes::new(Node::Top);
+        let mut nodes = Nodes::new();
         let [first, again, other] = [1, 1, 2].map(|share| nodes.add_reference(Node::File(share, 7)));
         assert!(first == again && first != other);
         nodes.forget(first, 1);

@@ -1,4 +1,4 @@
-//! Which directory of which client a mount shows. The source of a mount is `blixard@MACHINE:PATH`.
+//! Which directory of which client a mount shows. A client names it `blixard@MACHINE:PATH`.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -21,19 +21,17 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// None for a client of version 1.
-    pub(super) fn of_share(spec: &MountSpec) -> Option<Origin> {
-        Origin::parse(spec.extras.origin.as_deref()?)
+    pub(super) fn of_share(spec: &MountSpec) -> io::Result<Origin> {
+        let origin = spec.extras.origin.as_deref().and_then(Origin::parse);
+        origin.ok_or_else(|| io::Error::other("the client has not named its directory"))
     }
 
     fn of_mount(mount: &Mount) -> Option<Origin> {
         let mut origin = Origin::parse(&mount.source)?;
         let mut names = mount.root.iter().skip(1);
-        if origin.path.as_os_str().is_empty() {
-            // In a common file system, the path follows the number of the share.
-            names.next()?;
-            origin.path.push("/");
-        }
+        // The path follows the number of the share.
+        names.next()?;
+        origin.path.push("/");
         origin.path.extend(names);
         Some(origin)
     }

@@ -18,8 +18,8 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    pub(super) fn new(root: Node) -> Shares {
-        Shares { nodes: Arc::new(Nodes::new(root).into()), frontends: RwLock::default() }
+    pub(super) fn new() -> Shares {
+        Shares { nodes: Arc::new(Nodes::new().into()), frontends: RwLock::default() }
     }
 
     pub(super) fn add(&self, share: ShareNumber, frontend: Frontend) {

@@ -176,12 +176,12 @@ fn reopen_for_writing(file: &File) -> io::Result<File> {
     if rustix::fs::fcntl_getfl(file)?.contains(OFlags::RDWR) { with_owner_access(&[file], reopen) } else { reopen() }
 }
 
-pub(super) fn set_range(description: &File, range: Range, mode: LockMode) -> io::Result<()> {
+fn set_range(description: &File, range: Range, mode: LockMode) -> io::Result<()> {
     fcntl(description, FcntlArg::F_OFD_SETLK(&to_flock(range, mode)?))?;
     Ok(())
 }
 
-pub(super) fn test_range(description: &File, range: Range, mode: LockMode) -> io::Result<Option<(Range, LockMode)>> {
+fn test_range(description: &File, range: Range, mode: LockMode) -> io::Result<Option<(Range, LockMode)>> {
     let mut found = to_flock(range, mode)?;
     fcntl(description, FcntlArg::F_OFD_GETLK(&mut found))?;
     let mode = LockMode::from_raw(found.l_type.into());

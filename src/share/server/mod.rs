@@ -8,7 +8,6 @@ mod feed;
 mod git_locks;
 mod hiding;
 mod locks;
-mod neighbours;
 mod requests;
 mod scope;
 mod watch;
@@ -32,7 +31,6 @@ use feed::Feed;
 use git_locks::GitLocks;
 pub use hiding::{Pattern, PatternError};
 use locks::Locks;
-pub use neighbours::Neighbours;
 use scope::Scope;
 use watch::Watches;
 
@@ -67,7 +65,7 @@ pub enum Event {
     FailedWrites(Vec<FailedWrite>),
 }
 
-/// Asks for an [`Event::CaughtUp`], which needs a guest of version 2.
+/// Asks for an [`Event::CaughtUp`].
 pub struct CatchUp {
     pub token: u8,
     /// Also find the changes that have no event, which takes a stat of each file that the guest knows.
@@ -102,7 +100,6 @@ impl Server {
         let mut server = Server { scope, watches: Watches::new(options.watches_max), mount: options.mount, creations };
         let machine = hashed_id(std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default()) as u32;
         server.mount.extras.origin = Some(format!("blixard@{machine:08x}:{}", server.directory()?.display()));
-        server.mount.extras.knows_service_notice = true;
         Ok(server)
     }
 

@@ -92,7 +92,6 @@ pub(super) struct Setup {
     scratch: Arc<Scratch>,
     pub(super) options: Options,
     uid: u32,
-    is_common: bool,
     /// Each mount moves this thread into a new mount namespace, as for a command.
     pub(super) has_namespaces: bool,
     /// The next mount's messages pass through it.
@@ -108,14 +107,9 @@ impl Setup {
             dir,
         });
         let (options, relay) = (Options::default(), Mutex::default());
-        let setup = Setup { scratch, options, uid: 0, is_common: true, has_namespaces: false, relay };
+        let setup = Setup { scratch, options, uid: 0, has_namespaces: false, relay };
         fs::create_dir(setup.host()).unwrap();
         setup
-    }
-
-    /// Each mount is a file system of its own, as for an older client.
-    pub(super) fn separate(self) -> Setup {
-        Setup { is_common: false, ..self }
     }
 
     pub(super) fn watches_max(mut self, limit: Option<usize>) -> Setup {
@@ -173,7 +167,7 @@ impl Setup {
         if self.has_namespaces {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
         }
-        let outcome = share.mount((0, 0), local, self.is_common.then_some(&self.scratch.common));
+        let outcome = share.mount((0, 0), local, &self.scratch.common);
         let outcome = outcome.map_err(|error| error.to_string());
         let threads = Some((std::thread::spawn(|| share.serve(outcome, || ())), server));
         let (control, scratch) = (Some(control), self.scratch.clone());

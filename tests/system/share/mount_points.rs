@@ -28,7 +28,7 @@ fn an_append_during_the_end_arrives_or_fails() {
 
 #[test]
 fn the_guests_own_directory_returns_only_after_a_clean_end() {
-    let setup = Setup::new().separate();
+    let setup = Setup::new();
     shell(&setup.host(), "mkdir ../guest; touch ../guest/own");
     let mut share = setup.mount("guest");
     let mut file = File::create(share.guest.join("file")).unwrap();

@@ -70,7 +70,7 @@ fn random_operations_from_both_sides_match_a_local_directory() {
 
 #[test]
 fn they_also_match_when_watches_run_out() {
-    compare_with_local(Setup::new().separate().watches_max(Some(0)), 20);
+    compare_with_local(Setup::new().watches_max(Some(0)), 20);
 }
 
 #[test]

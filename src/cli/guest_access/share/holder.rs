@@ -8,7 +8,6 @@ use super::mount::{IncompleteFiles, Mount};
 use crate::guest_access::catch_all_signals;
 use blixard_client::Cluster;
 use blixard_command::failure::{Failure, explained};
-use blixard_share::protocol::Version;
 use futures::FutureExt;
 use futures::future::select_all;
 use serde::de::DeserializeOwned;
@@ -33,7 +32,6 @@ pub(super) struct Order {
 pub(super) enum Answer {
     Joined {
         session: String,
-        version: Version,
         warnings: Vec<String>,
     },
     /// The member's writes are on this machine.
@@ -89,8 +87,7 @@ impl Member {
             let _of_earlier_commands = files.take_new();
             self.incomplete.push(files);
         }
-        let answer =
-            Answer::Joined { session: first.session.clone(), version: first.version, warnings: first.warnings() };
+        let answer = Answer::Joined { session: first.session.clone(), warnings: first.warnings() };
         let _leaves_at_once = self.connection.send(&answer).await;
         Ok(())
     }
@@ -142,10 +139,6 @@ impl Holder {
     async fn hold(&mut self, client: &Cluster, order: &Order) -> Result<(), Failure> {
         for export in &order.exports {
             self.mounts.push(Mount::start(client, &order.vm, export, self.mounts.first()).await?);
-        }
-        if self.mounts.iter().any(|mount| mount.version == Version::One) {
-            // An old agent cannot catch up, so a later command might not see what was saved before its start.
-            self.listener = None;
         }
         for member in &mut self.members {
             member.welcome(&self.mounts).await?;

@@ -5,7 +5,6 @@ use super::holder::{Answer, Connection, Order};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
-use blixard_share::protocol::Version;
 use sha2::{Digest, Sha256};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,7 +23,6 @@ pub(crate) struct Membership {
     holder: Connection,
     /// The number of the session whose namespace has the mounts.
     pub(crate) session: String,
-    pub(crate) version: Version,
 }
 
 impl Membership {
@@ -46,9 +44,9 @@ impl Membership {
             let not_started = |error| Failure::GuestAccess(format!("cannot start the process for the share: {error}"));
             let mut holder = find_or_start_holder(program, &order).await.map_err(not_started)?;
             match timeout(ANSWER_TIMEOUT, holder.receive()).await {
-                Ok(Some(Answer::Joined { session, version, warnings })) => {
+                Ok(Some(Answer::Joined { session, warnings })) => {
                     warnings.into_iter().for_each(warn);
-                    return Ok(Membership { holder, session, version });
+                    return Ok(Membership { holder, session });
                 }
                 Ok(None) => {}
                 other => return Err(failure_of(other.unwrap_or(None))),

@@ -6,9 +6,8 @@ use blixard_client::Cluster;
 use blixard_client::internal::Session;
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
-use blixard_share::protocol::{Notice, SHUTTING_DOWN, Version};
-use blixard_share::server::{CatchUp, Event, FailedWrite, Neighbours};
-use blixard_text::Code;
+use blixard_share::protocol::{Notice, SHUTTING_DOWN};
+use blixard_share::server::{CatchUp, Event, FailedWrite};
 use blixard_util::task::{Task, TaskKind};
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
@@ -29,23 +28,16 @@ const GUEST_TEXT_CHARS_MAX: usize = 500;
 const NOTICES_MAX: usize = 16;
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-const NO_COMMON_LOCKS: &str = "this directory has another writable share, and locks do not hold between the two, \
-    because a guest's agent is too old; a database that both use can be destroyed; restart that VM on an upgraded node";
-const SECOND_PATH: &str = "another share has some of these files at a second path, and the guest's agent is too old \
-    to show programs that they are the same; a copy of one onto the other empties it; restart the VM on an upgraded node";
-
 /// Dropping it cuts the connection.
 pub(super) struct Mount {
     /// The number of its session.
     pub(super) session: String,
-    pub(super) version: Version,
     /// That of the directory which is served.
     pub(super) inode: (u64, u64),
     control: PipeWriter,
     last_event: watch::Receiver<Option<Event>>,
     last_token: u8,
     relay: Task<Result<(), Failure>>,
-    neighbours: Neighbours,
     /// In the guest.
     path: OsString,
     pub(super) notices: Vec<Notice>,
@@ -100,7 +92,8 @@ impl Mount {
     ) -> Result<Mount, Failure> {
         let server = export.server()?;
         let inode = server.inode();
-        let (session, version) = dial(client, vm, export, within).await?;
+        let namespace = within.map(|first| format!(" within={}", first.session)).unwrap_or_default();
+        let session = Session::dial(client, vm, &format!("share=2{namespace}")).await?;
         let (requests, control) = io::pipe().map_err(Failure::Runtime)?;
         let (events, last_event) = watch::channel(None);
         let (report_notice, later_notices) = mpsc::channel(NOTICES_MAX);
@@ -113,13 +106,11 @@ impl Mount {
         let run = move |stream| server.run(stream, requests, on_event);
         let mut mount = Mount {
             session: session.number.clone(),
-            version,
             inode,
             control,
             last_event,
             last_token: 0,
             relay: RELAY.spawn(serve(session, run)),
-            neighbours: Neighbours::announce(&export.dir, &export.mount, vm, version),
             path: export.mount.path.clone(),
             notices: Vec::new(),
             later_notices,
@@ -143,15 +134,7 @@ impl Mount {
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if self.neighbours.lacks_common_locks() {
-            warnings.push(NO_COMMON_LOCKS.to_owned());
-        }
-        if self.neighbours.has_second_path() {
-            warnings.push(SECOND_PATH.to_owned());
-        }
-        warnings.extend(self.notices.iter().filter_map(|notice| describe(notice, &self.path)));
-        warnings
+        self.notices.iter().filter_map(|notice| describe(notice, &self.path)).collect()
     }
 
     /// For a mount that follows a lost one. A guest does not report a new mount if the old one has gone before.
@@ -206,27 +189,6 @@ impl Mount {
             Err(_) => Err(Failure::GuestAccess("timed out: the guest's side of the share did not answer".to_owned())),
         }
     }
-}
-
-async fn dial(
-    client: &Cluster,
-    vm: &str,
-    export: &Export,
-    within: Option<&Mount>,
-) -> Result<(Session, Version), Failure> {
-    let namespace = within.map(|first| format!(" within={}", first.session)).unwrap_or_default();
-    match Session::dial(client, vm, &format!("share=2{namespace}")).await {
-        // An older node does not know the value, and a newer one refuses it for an older agent.
-        Err(error) if matches!(error.code(), Some(Code::Invalid | Code::Unsupported)) => {}
-        dialled => return Ok((dialled?, Version::Two)),
-    }
-    if within.is_some() || export.mount.local.iter().any(|path| path.is_absolute()) {
-        return Err(Failure::ShareRefused(format!(
-            "the agent in VM {vm} is too old for a git directory or a --local outside the shared directory; restart \
-             the VM on an upgraded node"
-        )));
-    }
-    Ok((Session::dial(client, vm, "share=1").await?, Version::One))
 }
 
 /// Connects a server, which gets a thread, to the session.

@@ -8,7 +8,7 @@ use blixard_client::Cluster;
 use blixard_client::view::{self, VmState};
 use blixard_command::failure::Failure;
 use blixard_command::output::{print_ready, warn};
-use blixard_share::protocol::{MountSpec, Notice, Version};
+use blixard_share::protocol::{MountSpec, Notice};
 use blixard_text::Code;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl PublicShare {
         if !self.is_quiet {
             warn(format!("VM {} is not ready; waiting for its guest", vm.label()));
         }
-        let (mount, connection) = remount(connect, &id, &self.export, Version::Two, Cause::NeverMounted).await?;
+        let (mount, connection) = remount(connect, &id, &self.export, Cause::NeverMounted).await?;
         Ok(Mounted::new(mount, Some(connection)))
     }
 
@@ -114,7 +114,6 @@ impl PublicShare {
             if !self.is_kept() {
                 return Err(failure);
             }
-            let version = mounted.mount.version;
             let cause = if matches!(failure, Failure::GuestAccess(_)) { Cause::Guest } else { Cause::Connection };
             drop(mounted);
             if !self.is_quiet {
@@ -122,7 +121,7 @@ impl PublicShare {
             }
             let (mut mount, connection) = tokio::select! {
                 () = &mut interruption => return Ok(None),
-                remounted = remount(&connect, &id, &self.export, version, cause) => remounted?,
+                remounted = remount(&connect, &id, &self.export, cause) => remounted?,
             };
             if !self.is_quiet {
                 mount.assume_new_unless_resumed();

@@ -4,19 +4,16 @@ use super::export::Export;
 use super::mount::Mount;
 use crate::guest_access::code_of;
 use blixard_client::Cluster;
-use blixard_client::internal::Session;
 use blixard_client::view::{self, VmState};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::warn;
-use blixard_share::protocol::{Notice, Version};
 use blixard_text::Code;
 use blixard_util::backoff::Backoff;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// A guest that stops waits only a few seconds for its share.
 const REMOUNT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
-const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_ATTEMPTS_MAX: usize = 20;
 const RESTART_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -36,7 +33,6 @@ pub(super) async fn remount(
     connect: impl AsyncFn() -> Result<Cluster, Failure>,
     vm: &str,
     export: &Export,
-    last_version: Version,
     cause: Cause,
 ) -> Result<(Mount, Cluster), Failure> {
     let mut backoff = REMOUNT_BACKOFF;
@@ -44,7 +40,7 @@ pub(super) async fn remount(
     loop {
         sleep(backoff.next_delay()).await;
         let failure = match connect().await {
-            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export, last_version, cause)).await {
+            Ok(client) => match explained(&client, mount_when_ready(&client, vm, export, cause)).await {
                 Ok(Some(mount)) => return Ok((mount, client)),
                 Ok(None) => return Err(Failure::Vm(format!("VM {vm} was deleted, or you may no longer use it"))),
                 Err(failure) => failure,
@@ -66,13 +62,7 @@ pub(super) async fn remount(
 }
 
 /// None if the VM is gone.
-async fn mount_when_ready(
-    client: &Cluster,
-    vm: &str,
-    export: &Export,
-    last_version: Version,
-    cause: Cause,
-) -> Result<Option<Mount>, Failure> {
+async fn mount_when_ready(client: &Cluster, vm: &str, export: &Export, cause: Cause) -> Result<Option<Mount>, Failure> {
     if client.vm(vm).find().await?.is_none() {
         return Ok(None);
     }
@@ -93,21 +83,5 @@ async fn mount_when_ready(
         }
     }
     client.vm(vm).until(is_ready).await?;
-    // A newer agent reports this itself.
-    let must_look = last_version == Version::One && !export.mount.is_read_only;
-    let covers_files = must_look && has_files(client, vm, export).await.unwrap_or(false);
-    let mut mount = Mount::start(client, vm, export, None).await?;
-    if covers_files && mount.version == Version::One {
-        mount.notices.push(Notice::CoversOwnFiles);
-    }
-    Ok(Some(mount))
-}
-
-async fn has_files(client: &Cluster, vm: &str, export: &Export) -> Result<bool, Failure> {
-    let path = export.mount.path.to_string_lossy();
-    let session = Session::start_script(client, vm, r#"ls -A "$1" 2>/dev/null | head -n 1"#, &[&path]).await?;
-    match timeout(LISTING_TIMEOUT, session.out.read()).await {
-        Ok(output) => Ok(!output?.is_empty()),
-        Err(_) => Ok(false),
-    }
+    Mount::start(client, vm, export, None).await.map(Some)
 }

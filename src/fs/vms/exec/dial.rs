@@ -6,7 +6,7 @@ use blixard_engine_state::Vm;
 use blixard_engine_state::archive::session::Session;
 use blixard_guest::Feature;
 use blixard_guest::session::{EXPORTFS_SERVICE, PACK_SERVICE, SHARE_SERVICE, SessionSpec, UNPACK_SERVICE, dial_argv};
-use blixard_text::{Refusal, attrs, yes_no};
+use blixard_text::{Code, Refusal, attrs, yes_no};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
@@ -18,7 +18,7 @@ port=NUMBER       # a TCP port on the guest's loopback or on its own address; or
 dir=DIRECTORY     # a 9P2000.L server for this directory of the guest; or:
 pack=PATH         # a file or a directory of the guest as a tar archive, with holes, hard links and extended attributes; or:
 unpack=PATH       # the guest installs such an archive when your sending has ended; or:
-share=2           # the guest mounts a directory that you serve, with version 1 or 2 of `blixard share`'s protocol
+share=2           # the guest mounts a directory that you serve, with version 2 of `blixard share`'s protocol
 within=N          # with share=2: mount it in the namespace of your share N
 recursive=yes     # with pack=: no refuses a directory
 name=NAME         # with unpack=: the copy's name if PATH is a directory; by default, it is that directory itself
@@ -39,17 +39,19 @@ pub(super) fn parse(vm: &Vm, data: &[u8]) -> Result<ExecRequest, Refusal> {
     let attributes = Attributes::new(&words, &["port", "dir", "share", "within", "in", "linger"], "dial")?;
     let parse_port =
         |text: &str| text.parse::<NonZeroU16>().map_err(|_| Refusal::invalid("invalid port: expected 1 to 65535"));
-    let (kind, argv) = match (attributes.parsed("port", parse_port)?, attributes.text("dir"), attributes.text("share"))
-    {
-        (Some(port), None, None) => (Session::Dial { port: port.get() }, dial_argv(port.get(), vm.ip)),
-        (None, Some(dir), None) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()]),
-        (None, None, Some("1" | "2")) => (Session::Share, vec![SHARE_SERVICE.to_owned()]),
+    let target = (attributes.parsed("port", parse_port)?, attributes.text("dir"), attributes.text("share"));
+    let (kind, argv, needs) = match target {
+        (Some(port), None, None) => {
+            (Session::Dial { port: port.get() }, dial_argv(port.get(), vm.ip), Some(Feature::Connections))
+        }
+        (None, Some(dir), None) => (Session::Files, vec![EXPORTFS_SERVICE.to_owned(), dir.to_owned()], None),
+        (None, None, Some("2")) => (Session::Share, vec![SHARE_SERVICE.to_owned()], Some(Feature::ShareLocks)),
+        // The client of 0.7.0 asks for this after an old agent has refused share=2.
+        (None, None, Some("1")) => {
+            let message = "share=1 is no longer supported; if the guest's agent is too old for share=2, restart the VM";
+            return Err(Refusal::new(Code::Unsupported, message));
+        }
         _ => return Err(Refusal::invalid("invalid dial: give either port= or dir= or share=2, or pack= or unpack=")),
-    };
-    let needs = match attributes.text("share") {
-        Some("1") => Some(Feature::Mounts),
-        Some(_) => Some(Feature::ShareLocks),
-        None => None,
     };
     let parse_session = |text: &str| match text.parse::<u64>() {
         Ok(number) if needs == Some(Feature::ShareLocks) => Ok(number),

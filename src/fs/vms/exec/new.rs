@@ -13,8 +13,8 @@ use blixard_engine::local::Awake;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
 use blixard_guest::any_agent::AnyAgent;
+use blixard_guest::qemu_ga;
 use blixard_guest::session::SessionSpec;
-use blixard_guest::{Feature, qemu_ga};
 use blixard_ninep::client::ClientError;
 use blixard_text::{Code, Message, Refusal, message};
 use bytes::Bytes;
@@ -202,13 +202,7 @@ async fn own_agent(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Resul
     {
         return Err(agent_too_old(vm));
     }
-    let class = if !request.is_connection() {
-        Class::Command
-    } else if guest.has(Feature::Connections).await.map_err(|error| guest_failure(&error))? {
-        Class::Connection
-    } else {
-        Class::OldConnection
-    };
+    let class = if request.is_connection() { Class::Connection } else { Class::Command };
     Ok((AnyAgent::Own(guest), class))
 }
 

@@ -17,8 +17,6 @@ use tokio::runtime::Handle as Runtime;
 pub(super) enum Class {
     Command,
     Connection,
-    /// An older guest agent runs a process for each, and has room for 64 processes.
-    OldConnection,
 }
 
 impl Class {
@@ -26,7 +24,6 @@ impl Class {
         match self {
             Class::Command => 32,
             Class::Connection => blixard_guest::CONNECTIONS_MAX,
-            Class::OldConnection => 28,
         }
     }
 
@@ -34,10 +31,6 @@ impl Class {
         let rest = match self {
             Class::Command => "exec sessions; wait for one to end",
             Class::Connection => "connections; close one",
-            Class::OldConnection => {
-                "connections, because its guest agent is old; restart the VM, and if that does not help, see its \
-                 node's status"
-            }
         };
         Refusal::no_space(message!(
             "no capacity: VM ",

@@ -1,7 +1,7 @@
 //! The process of a share's session. The user's directory is mounted for as long as it runs.
 
 use super::share_daemon;
-use super::share_mount::{end_signals, serve, wait_for_end_signal};
+use super::share_mount::end_signals;
 use crate::container::pid1;
 use blixard_share::mount::{CommonFileSystem, Share};
 use blixard_share::protocol::{MountSpec, Start};
@@ -16,20 +16,13 @@ pub(super) fn run(mut input: File, output: File, namespace: Option<&str>) -> io:
     // If this process were killed during a call on its own mount, the share's users would hang.
     let _only_a_preference = fs::write("/proc/self/oom_score_adj", "-1000");
     end_signals().thread_block()?;
-    let spec = start.spec.clone();
-    let has_own_namespace = spec.is_private && namespace.is_none();
-    let enter = || enter_namespace(&spec, namespace);
-
-    let Some(key) = CommonFileSystem::key(&start) else {
-        let prepare = |share: &Share, _: &File| {
-            enter()?;
-            share.cut_after(wait_for_end_signal)
-        };
-        return serve(Share::new(start, input, output)?, None, has_own_namespace, prepare).map(drop);
-    };
-    match share_daemon::offer(key, &start, [&input, &output], has_own_namespace) {
-        Ok(daemon) => daemon.continue_after(enter()),
-        Err(error) => serve(Share::new(start, input, output)?, None, false, |_, _| Err(error)).map(drop),
+    let has_own_namespace = start.spec.is_private && namespace.is_none();
+    match share_daemon::offer(CommonFileSystem::key(&start)?, &start, [&input, &output], has_own_namespace) {
+        Ok(daemon) => daemon.continue_after(enter_namespace(&start.spec, namespace)),
+        Err(error) => {
+            let _never_mounted = Share::new(start, input, output)?.serve(Err(error.to_string()), || ());
+            Ok(())
+        }
     }
 }
 

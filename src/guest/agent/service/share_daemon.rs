@@ -162,7 +162,7 @@ fn serve(socket: UnixStream, common: &CommonFileSystem) -> io::Result<()> {
     // The session enters the share's namespace after this answer.
     (&*socket).write_all(&[0])?;
 
-    let served = share_mount::serve(share, Some(common), has_own_namespace, |share, proc| {
+    let served = share_mount::serve(share, common, has_own_namespace, |share, proc| {
         let entered: Result<(), String> = protocol::receive(&mut &*socket)?;
         entered.map_err(io::Error::other)?;
         MountNamespace::open(namespace.as_ref())?.enter(proc)?;

@@ -1,4 +1,4 @@
-//! Mounts a share and serves it, in the daemon or in the process of its session.
+//! Mounts a share and serves it, in the daemon.
 
 use super::kept_shares::{self, MountedMarker};
 use super::{leftovers, systemd_order};
@@ -19,7 +19,7 @@ const LOCAL_DIR: &str = "/var/cache/blixard";
 /// Returns as [`Share::serve`] does. `prepare` gets /proc, and must move this thread into the share's mount namespace.
 pub(super) fn serve(
     mut share: Share,
-    common: Option<&CommonFileSystem>,
+    common: &CommonFileSystem,
     has_own_namespace: bool,
     prepare: impl FnOnce(&Share, &File) -> io::Result<()>,
 ) -> io::Result<Option<Share>> {
@@ -44,7 +44,7 @@ pub(super) fn serve(
 fn announce(share: &Share, has_unit_missed: bool) -> Option<MountedMarker> {
     let point = share.public_path()?;
     // The marker starts a service that waits, so this check comes first.
-    if share.start.spec.extras.knows_service_notice && (has_unit_missed || kept_shares::has_service_missed(point)) {
+    if has_unit_missed || kept_shares::has_service_missed(point) {
         share.notify(Notice::ServiceStartedBefore);
     }
     MountedMarker::create(point).ok()
@@ -52,7 +52,7 @@ fn announce(share: &Share, has_unit_missed: bool) -> Option<MountedMarker> {
 
 fn mount(
     share: &mut Share,
-    common: Option<&CommonFileSystem>,
+    common: &CommonFileSystem,
     proc: Arc<File>,
     prepare: impl FnOnce(&Share, &File) -> io::Result<()>,
 ) -> io::Result<()> {
