@@ -2,7 +2,9 @@
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::row;
+use super::core::table::FileContent::{Live, Text};
+use super::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -10,7 +12,7 @@ use crate::core::views::{build, cell, owned};
 use blixard_api::view;
 use blixard_engine_state::user::names;
 use blixard_engine_state::{Command, NodeId, ObjectKind, Permission, State};
-use blixard_fs_tree::{Behaviour, OpenMode};
+use blixard_fs_tree::OpenMode;
 use blixard_ipam::{Attachment, ETHERNET_MTU, Pool, PoolSettings};
 use blixard_text::{
     Attr, Message, Refusal, attrs::shown, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339,
@@ -19,68 +21,21 @@ use blixard_text::{
 use ipnetwork::IpNetwork;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Text(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per address pool",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes, read the new pool's number",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all pools as a JSON array",
-    },
+    row::list(1, Text(list), "one line per address pool"),
+    row::new(2, &CLONE_FILE, "write attributes, read the new pool's number"),
+    row::json(3, Live(|request| json::array(request, &KIND, one_json)), "all pools as a JSON array"),
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Text(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the pool's network and services, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "leases",
-        content: FileContent::Text(leases),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per lease",
-    },
-    FileDef {
-        number: 4,
-        name: "json",
-        content: FileContent::Live(one_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Text(status), "the pool's network and services, as `key value` lines"),
+    row::file(3, "leases", Text(leases), Readers::USERS, "one line per lease"),
+    row::json(4, Live(one_json), "its status as a JSON object"),
     CALL.numbered(5),
 ];
 

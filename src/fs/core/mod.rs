@@ -32,6 +32,7 @@ pub(super) mod replaceable;
 pub(super) mod reply_buffer;
 mod reply_queue;
 mod resolve;
+pub(super) mod row;
 pub(super) mod server;
 mod stat;
 pub(super) mod streams;

@@ -87,7 +87,7 @@ pub(crate) struct Directory {
     pub(crate) files: &'static [FileDef],
 }
 
-/// One row of a directory's table.
+/// One row of a directory's table. [`row`](super::row) has its constructors.
 pub(crate) struct FileDef {
     /// The file's number in qid paths. It must never change or be reused.
     pub(crate) number: u8,
@@ -121,6 +121,14 @@ impl FileDef {
             | FileContent::LiveCtl(..)
             | FileContent::Replaceable(_) => blixard_fs_tree::FileKind::File,
         }
+    }
+
+    pub(crate) const fn behaves_as(self, behaviour: Behaviour) -> FileDef {
+        FileDef { behaviour, ..self }
+    }
+
+    pub(crate) const fn read_by(self, readers: Readers) -> FileDef {
+        FileDef { readers, ..self }
     }
 
     pub(crate) const fn and_guests(self) -> FileDef {

@@ -10,48 +10,26 @@ pub(super) use slots::QuerySlots;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{FileContent, FileDef, KindTable};
+use super::core::row;
+use super::core::table::FileContent::{Stream, Text};
+use super::core::table::{FileDef, KindTable};
 use blixard_engine::storage::archive;
 use blixard_engine_state::{ObjectKind, Permission};
-use blixard_fs_tree::Behaviour;
 use render::Format;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "schema",
-        content: FileContent::Text(|_| Ok(archive::SCHEMA.to_owned())),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "the tables and columns that a query can read",
-    },
-    FileDef {
-        number: 2,
-        name: Format::Columns.file_name(),
-        content: FileContent::Stream(
-            |request, mode| query::open(request, mode, Format::Columns),
-            Some(Permission::Read),
-        ),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "write a SELECT statement, then read its rows from the same open",
-    },
-    FileDef {
-        number: 3,
-        name: Format::Csv.file_name(),
-        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Permission::Read)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "like query, with the rows as CSV",
-    },
-    FileDef {
-        number: 4,
-        name: Format::Json.file_name(),
-        content: FileContent::Stream(|request, mode| query::open(request, mode, Format::Json), Some(Permission::Read)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "like query, with the rows as a JSON array",
-    },
+    row::file(1, "schema", Text(|_| Ok(archive::SCHEMA.to_owned())), Readers::ANYONE,
+        "the tables and columns that a query can read"),
+    row::file(2, Format::Columns.file_name(),
+        Stream(|request, mode| query::open(request, mode, Format::Columns), Some(Permission::Read)), Readers::USERS,
+        "write a SELECT statement, then read its rows from the same open"),
+    row::file(3, Format::Csv.file_name(),
+        Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Permission::Read)), Readers::USERS,
+        "like query, with the rows as CSV"),
+    row::file(4, Format::Json.file_name(),
+        Stream(|request, mode| query::open(request, mode, Format::Json), Some(Permission::Read)), Readers::USERS,
+        "like query, with the rows as a JSON array"),
 ];
 
 /// Most rows come from jobs.

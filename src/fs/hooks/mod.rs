@@ -6,98 +6,37 @@ mod render;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::row;
+use super::core::table::FileContent::Live;
+use super::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use blixard_engine_state::{Command, HookId, HookVerb, ObjectKind, Permission};
 use blixard_fs_tree::Behaviour;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per hook",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write url=URL and other attributes to create a hook; read its id back",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::all_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all hooks as a JSON array",
-    },
-    FileDef {
-        number: 4,
-        name: "events",
-        content: FileContent::Stream(events::open_all_hooks, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE,
-        help: "live events of all hooks; write from=SEQ to resume",
-    },
+    row::list(1, Live(render::list), "one line per hook"),
+    row::new(2, &CLONE_FILE, "write url=URL and other attributes to create a hook; read its id back"),
+    row::json(3, Live(render::all_json), "all hooks as a JSON array"),
+    row::events(4, events::open_all_hooks, "live events of all hooks; write from=SEQ to resume")
+        .read_by(Readers::ANYONE),
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its state, backlog and last error, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "spec",
-        content: FileContent::Live(render::spec),
-        behaviour: Behaviour::SPEC,
-        readers: Readers::USERS,
-        help: "its attributes, as a line for hooks/new; the URL is private",
-    },
-    FileDef {
-        number: 4,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status and attributes as JSON",
-    },
-    FileDef {
-        number: 5,
-        name: "events",
-        content: FileContent::Stream(events::open_hook, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE,
-        help: "live events of the hook itself; write from=SEQ to resume",
-    },
-    FileDef {
-        number: 6,
-        name: "dead",
-        content: FileContent::Live(render::dead),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::OWNER,
-        help: "one line per message that was given up; `retry` sends them again",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its state, backlog and last error, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::file(3, "spec", Live(render::spec), Readers::USERS,
+        "its attributes, as a line for hooks/new; the URL is private").behaves_as(Behaviour::SPEC),
+    row::json(4, Live(render::json), "its status and attributes as JSON"),
+    row::events(5, events::open_hook, "live events of the hook itself; write from=SEQ to resume")
+        .read_by(Readers::ANYONE),
+    row::file(6, "dead", Live(render::dead), Readers::OWNER,
+        "one line per message that was given up; `retry` sends them again"),
     CALL.numbered(7),
 ];
 

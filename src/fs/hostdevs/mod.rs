@@ -3,73 +3,30 @@
 pub(crate) mod attrs;
 pub(crate) mod render;
 
-use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::Live;
+use crate::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Verb, VerbAction};
 use blixard_engine_state::hostdev::{Bus, HostdevVerb};
 use blixard_engine_state::{Command, ObjectKind, Permission};
-use blixard_fs_tree::Behaviour;
 use blixard_text::Refusal;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "new",
-        content: FileContent::New(&CloneFile {
-            right: Permission::Administer,
-            command: attrs::new,
-            usage: attrs::usage,
-        }),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes to name a node's USB or PCI device",
-    },
-    FileDef {
-        number: 2,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per hostdev",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "the same as a JSON array",
-    },
+    row::new(1, &CloneFile { right: Permission::Administer, command: attrs::new, usage: attrs::usage },
+        "write attributes to name a node's USB or PCI device"),
+    row::list(2, Live(render::list), "one line per hostdev"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "the same as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its users, its VMs and its device on each node, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its users, its VMs and its device on each node, as `key value` lines"),
+    row::json(3, Live(render::json), "its status as a JSON object"),
     CALL.numbered(4),
 ];
 

@@ -1,34 +1,21 @@
 //! `/catalogue`: the images that a node can download by name.
 
-use crate::access::privacy::Readers;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, FileContent, FileDef, KindTable, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::Text;
+use crate::core::table::{CallFile, FileDef, KindTable, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use blixard_engine_services::images::{catalogue, parse_url};
 use blixard_engine_state::image::{CatalogueEntry, public_url};
 use blixard_engine_state::{Command, ObjectKind};
-use blixard_fs_tree::Behaviour;
 use blixard_text::{Refusal, columns::Table};
 
 pub(crate) static KIND: KindTable = KindTable::without_objects(kind::CATALOGUE, "catalogue", FILES, ObjectKind::Image);
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Text(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per image that catalogue= can download",
-    },
-    FileDef {
-        number: 2,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
+    row::list(1, Text(list), "one line per image that catalogue= can download"),
+    row::ctl(2, VERBS),
     CALL.numbered(3),
 ];
 

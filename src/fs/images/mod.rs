@@ -8,8 +8,10 @@ pub(super) use new::attribute_docs;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
+use super::core::row;
 use super::core::streams;
-use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::FileContent::{Blob, Live, Text};
+use super::core::table::{CallFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -22,74 +24,22 @@ use blixard_fs_tree::{Behaviour, Handle, OpenMode};
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Text(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per image",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&new::CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes to import a disk image",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all images as a JSON array",
-    },
+    row::list(1, Text(list), "one line per image"),
+    row::new(2, &new::CLONE_FILE, "write attributes to import a disk image"),
+    row::json(3, Live(|request| json::array(request, &KIND, one_json)), "all images as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its state, size and other details, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "data",
-        content: FileContent::Blob(&data::DATA),
-        behaviour: Behaviour::IMAGE,
-        readers: Readers::OWNER,
-        help: "the file of an imported image; write it to upload, read it to export",
-    },
-    FileDef {
-        number: 4,
-        name: "wait",
-        content: FileContent::Stream(wait, None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::ANYONE,
-        help: "blocks until the import has ended, then gives `ready` or `failed`",
-    },
-    FileDef {
-        number: 5,
-        name: "json",
-        content: FileContent::Live(one_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(status), "its state, size and other details, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::file(3, "data", Blob(&data::DATA), Readers::OWNER,
+        "the file of an imported image; write it to upload, read it to export").behaves_as(Behaviour::IMAGE),
+    row::wait(4, wait, "blocks until the import has ended, then gives `ready` or `failed`").read_by(Readers::ANYONE),
+    row::json(5, Live(one_json), "its status as a JSON object"),
     CALL.numbered(6),
 ];
 

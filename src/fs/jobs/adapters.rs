@@ -1,62 +1,30 @@
 //! `/adapters`: the adapters that run jobs.
 
-use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::Live;
+use crate::core::table::{CallFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Verb, VerbAction};
 use crate::core::views::{build, strings};
 use blixard_api::view;
 use blixard_engine_state::job::adapters::isolations_of;
 use blixard_engine_state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
-use blixard_fs_tree::{Behaviour, gone};
+use blixard_fs_tree::gone;
 use blixard_text::{Refusal, columns::Table, comma_list, kv::KeyValues, name, time::rfc3339, yes_no};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per adapter",
-    },
-    FileDef {
-        number: 2,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all adapters as a JSON array",
-    },
+    row::list(1, Live(list), "one line per adapter"),
+    row::json(2, Live(|request| json::array(request, &KIND, one_json)), "all adapters as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its nodes, where it is disabled or broken, and its job counts",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(one_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(status), "its nodes, where it is disabled or broken, and its job counts"),
+    row::json(3, Live(one_json), "its status as a JSON object"),
     CALL.numbered(4),
 ];
 

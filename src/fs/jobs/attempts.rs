@@ -2,7 +2,9 @@
 
 use super::streams;
 use crate::access::privacy::{Guests, Readers};
-use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
+use crate::core::row;
+use crate::core::table::FileContent::Stream;
+use crate::core::table::{FileDef, MemberScope, Subdirectory};
 use blixard_engine_adapters::OutputStream;
 use blixard_engine_state::JobId;
 use blixard_fs_tree::Behaviour;
@@ -21,23 +23,13 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     delete: None,
 };
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 16,
-        name: "out",
-        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
-        behaviour: Behaviour::JOB_OUTPUT,
-        readers: Readers::OWNER,
-        help: "this attempt's stdout, from the start until the attempt ends",
-    },
-    FileDef {
-        number: 17,
-        name: "err",
-        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
-        behaviour: Behaviour::JOB_OUTPUT,
-        readers: Readers::OWNER,
-        help: "like out, for stderr",
-    },
+    row::file(16, "out", Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
+        Readers::OWNER, "this attempt's stdout, from the start until the attempt ends")
+        .behaves_as(Behaviour::JOB_OUTPUT),
+    row::file(17, "err", Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
+        Readers::OWNER, "like out, for stderr").behaves_as(Behaviour::JOB_OUTPUT),
 ];
 
 fn listed(scope: &MemberScope<'_>) -> Range<u64> {

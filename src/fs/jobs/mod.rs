@@ -24,9 +24,9 @@ pub(super) use routes::USAGE as CTL_USAGE;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{
-    CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext,
-};
+use super::core::row;
+use super::core::table::FileContent::{AdminOnly, Listing, Live, Replaceable, Stream, Text};
+use super::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::denied;
@@ -36,63 +36,21 @@ use blixard_engine_state::{JobSpec, JobState};
 use blixard_fs_tree::Behaviour;
 use blixard_text::{Refusal, yes_no};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.and_guests(),
-        help: "write attributes, read the new job's number",
-    },
-    FileDef {
-        number: 2,
-        name: "list",
-        content: FileContent::Listing(&render::LIST),
-        behaviour: Behaviour::LONG,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "one line per job",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Listing(&render::ALL_JSON),
-        behaviour: Behaviour::LONG_JSON,
-        readers: Readers::ANYONE.whole_for(Readers::ADMINS),
-        help: "all jobs as a JSON array",
-    },
-    FileDef {
-        number: 4,
-        name: "events",
-        content: FileContent::Stream(events::open_all_jobs, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE.whole_for(Readers::ADMINS).and_guests(),
-        help: "live events of all jobs; write from=SEQ to resume",
-    },
-    FileDef {
-        number: 5,
-        name: "routes",
-        content: FileContent::Replaceable(&ROUTES),
-        behaviour: Behaviour::RULES,
-        readers: Readers::USERS,
-        help: "the job routing rules; the first match wins",
-    },
-    FileDef {
-        number: 6,
-        name: "ctl",
-        content: FileContent::Stream(routes::open, Some(Permission::Read)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "write `explain` and attributes, then read where such a job would be routed",
-    },
-    FileDef {
-        number: 7,
-        name: "evicted",
-        content: FileContent::AdminOnly(evicted::open, true),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ADMINS,
-        help: "internal: gives workers the ended jobs that have left memory",
-    },
+    row::new(1, &CLONE_FILE, "write attributes, read the new job's number").and_guests(),
+    row::list(2, Listing(&render::LIST), "one line per job").behaves_as(Behaviour::LONG)
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::json(3, Listing(&render::ALL_JSON), "all jobs as a JSON array").behaves_as(Behaviour::LONG_JSON)
+        .read_by(Readers::ANYONE.whole_for(Readers::ADMINS)),
+    row::events(4, events::open_all_jobs, "live events of all jobs; write from=SEQ to resume")
+        .read_by(Readers::ANYONE.whole_for(Readers::ADMINS).and_guests()),
+    row::file(5, "routes", Replaceable(&ROUTES), Readers::USERS, "the job routing rules; the first match wins")
+        .behaves_as(Behaviour::RULES),
+    row::file(6, "ctl", Stream(routes::open, Some(Permission::Read)), Readers::USERS,
+        "write `explain` and attributes, then read where such a job would be routed"),
+    row::file(7, "evicted", AdminOnly(evicted::open, true), Readers::ADMINS,
+        "internal: gives workers the ended jobs that have left memory"),
 ];
 
 static ROUTES: ReplaceableFile = ReplaceableFile {
@@ -105,136 +63,41 @@ static ROUTES: ReplaceableFile = ReplaceableFile {
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.and_guests(),
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Text(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::OWNER).and_guests(),
-        help: "its state, node and other details, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "state",
-        content: FileContent::Text(render::state),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.and_guests(),
-        help: "its state, one word",
-    },
-    FileDef {
-        number: 4,
-        name: "spec",
-        content: FileContent::Text(render::spec),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS.whole_for(Readers::OWNER).and_guests(),
-        help: "the job's attributes, in the syntax of `new`",
-    },
-    FileDef {
-        number: 5,
-        name: "json",
-        content: FileContent::Text(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS.whole_for(Readers::OWNER).and_guests(),
-        help: "spec and status as a JSON object",
-    },
-    FileDef {
-        number: 6,
-        name: "events",
-        content: FileContent::Stream(events::open_job, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE.whole_for(Readers::OWNER).and_guests(),
-        help: "its past events, then live ones",
-    },
-    FileDef {
-        number: 7,
-        name: "wait",
-        content: FileContent::Stream(streams::wait, None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::ANYONE.and_guests(),
-        help: "blocks until the job has ended, then gives its state",
-    },
-    FileDef {
-        number: 8,
-        name: "in",
-        content: FileContent::Stream(input::open, Some(Permission::Control)),
-        behaviour: Behaviour::INPUT,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "its stdin; closing the file ends the input",
-    },
-    FileDef {
-        number: 9,
-        name: "out",
-        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
-        behaviour: Behaviour::JOB_OUTPUT,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "its latest attempt's stdout, or its members'; ESTALE if a retry follows",
-    },
-    FileDef {
-        number: 10,
-        name: "err",
-        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
-        behaviour: Behaviour::JOB_OUTPUT,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "like out, for stderr",
-    },
-    FileDef {
-        number: 11,
-        name: "result",
-        content: FileContent::Text(render::result),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS.whole_for(Readers::OWNER).and_ancestors(),
-        help: "the outcome: exit status, node, times and resource usage",
-    },
-    FileDef {
-        number: 12,
-        name: "why",
-        content: FileContent::Live(render::why),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "explains what it is waiting for, and why each node is unsuitable",
-    },
-    FileDef {
-        number: 13,
-        name: "get",
-        content: FileContent::Stream(files::get, None),
-        behaviour: Behaviour::JOB_ARCHIVE,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "a tar archive of its working directory, or its members', once it has ended",
-    },
-    FileDef {
-        number: 14,
-        name: "denied",
-        content: FileContent::Stream(denied::open_job, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::OWNER.and_guests(),
-        help: denied::HELP,
-    },
+    row::ctl(1, VERBS).and_guests(),
+    row::status(2, Text(render::status), "its state, node and other details, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::OWNER).and_guests()),
+    row::file(3, "state", Text(render::state), Readers::ANYONE.and_guests(), "its state, one word"),
+    row::file(4, "spec", Text(render::spec), Readers::USERS.whole_for(Readers::OWNER).and_guests(),
+        "the job's attributes, in the syntax of `new`"),
+    row::json(5, Text(render::json), "spec and status as a JSON object")
+        .read_by(Readers::USERS.whole_for(Readers::OWNER).and_guests()),
+    row::events(6, events::open_job, "its past events, then live ones")
+        .read_by(Readers::ANYONE.whole_for(Readers::OWNER).and_guests()),
+    row::wait(7, streams::wait, "blocks until the job has ended, then gives its state")
+        .read_by(Readers::ANYONE.and_guests()),
+    row::file(8, "in", Stream(input::open, Some(Permission::Control)), Readers::OWNER.and_ancestors(),
+        "its stdin; closing the file ends the input").behaves_as(Behaviour::INPUT),
+    row::file(9, "out", Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
+        Readers::OWNER.and_ancestors(), "its latest attempt's stdout, or its members'; ESTALE if a retry follows")
+        .behaves_as(Behaviour::JOB_OUTPUT),
+    row::file(10, "err", Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
+        Readers::OWNER.and_ancestors(), "like out, for stderr").behaves_as(Behaviour::JOB_OUTPUT),
+    row::file(11, "result", Text(render::result), Readers::USERS.whole_for(Readers::OWNER).and_ancestors(),
+        "the outcome: exit status, node, times and resource usage"),
+    row::file(12, "why", Live(render::why), Readers::USERS,
+        "explains what it is waiting for, and why each node is unsuitable"),
+    row::file(13, "get", Stream(files::get, None), Readers::OWNER.and_ancestors(),
+        "a tar archive of its working directory, or its members', once it has ended")
+        .behaves_as(Behaviour::JOB_ARCHIVE),
+    row::file(14, "denied", Stream(denied::open_job, None), Readers::OWNER.and_guests(), denied::HELP)
+        .behaves_as(Behaviour::SAMPLE),
     CALL.numbered(18).and_guests(),
-    FileDef {
-        number: 19,
-        name: "results",
-        content: FileContent::Stream(files::results, None),
-        behaviour: Behaviour::JOB_ARCHIVE,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "like get, with only the files that it has created or changed",
-    },
-    FileDef {
-        number: 20,
-        name: "members",
-        content: FileContent::Live(render::members),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per member of an array: its index, state, node and results",
-    },
+    row::file(19, "results", Stream(files::results, None), Readers::OWNER.and_ancestors(),
+        "like get, with only the files that it has created or changed").behaves_as(Behaviour::JOB_ARCHIVE),
+    row::file(20, "members", Live(render::members), Readers::USERS,
+        "one line per member of an array: its index, state, node and results"),
 ];
 
 static CALL: CallFile = CallFile::immediate(VERBS);

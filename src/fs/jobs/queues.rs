@@ -4,77 +4,32 @@ use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::Live;
+use crate::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::views::{build, cell, strings};
 use blixard_api::view;
 use blixard_engine_state::queue::settings::SETTABLE;
 use blixard_engine_state::{Command, ObjectKind, Permission, QueueChanges, QueueVerb, State};
-use blixard_fs_tree::{Behaviour, OpenMode, gone};
+use blixard_fs_tree::{OpenMode, gone};
 use blixard_text::{Attr, Message, Refusal, columns::Table, comma_list, kv::KeyValues, message, name, time::rfc3339};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per queue",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write name= and the attributes of `set`; a job also creates its queue",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all queues as a JSON array",
-    },
+    row::list(1, Live(list), "one line per queue"),
+    row::new(2, &CLONE_FILE, "write name= and the attributes of `set`; a job also creates its queue"),
+    row::json(3, Live(|request| json::array(request, &KIND, one_json)), "all queues as a JSON array"),
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its limits and waiting jobs, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "dead",
-        content: FileContent::Live(dead),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per job that failed despite retries, newest first",
-    },
-    FileDef {
-        number: 4,
-        name: "json",
-        content: FileContent::Live(one_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(status), "its limits and waiting jobs, as `key value` lines"),
+    row::file(3, "dead", Live(dead), Readers::USERS, "one line per job that failed despite retries, newest first"),
+    row::json(4, Live(one_json), "its status as a JSON object"),
     CALL.numbered(5),
 ];
 

@@ -14,8 +14,10 @@ pub(super) use invitations::USAGE as NEW_USAGE;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
+use super::core::row;
 use super::core::server::Server;
-use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::table::FileContent::{AdminOnly, Live, Stream, Text};
+use super::core::table::{CallFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, streams};
 use super::{forward, usage};
@@ -30,163 +32,46 @@ use blixard_fs_tree::{Behaviour, Handle, OpenMode};
 use blixard_text::{Code, Refusal, columns::Table, kv::KeyValues, log_filter, percent, time::rfc3339, yes_no};
 use std::sync::Arc;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per node",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::Stream(invitations::open, Some(Permission::Administer)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write an invitation, read the token that lets one host join",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all nodes as a JSON array",
-    },
+    row::list(1, Live(render::list), "one line per node"),
+    row::file(2, "new", Stream(invitations::open, Some(Permission::Administer)), Readers::ANYONE,
+        "write an invitation, read the token that lets one host join"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "all nodes as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its role, lease, capacity, missing features and tasks, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "events",
-        content: FileContent::Stream(events::open_node, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its past events, then live ones",
-    },
-    FileDef {
-        number: 4,
-        name: "sessions",
-        content: FileContent::Stream(sessions, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "its 9P connections",
-    },
-    FileDef {
-        number: 5,
-        name: "work",
-        content: FileContent::AdminOnly(log_feed::open, true),
-        behaviour: Behaviour::FEED,
-        readers: Readers::ADMINS,
-        help: "internal: the log feed for a worker node, one line per record",
-    },
-    FileDef {
-        number: 6,
-        name: "spec",
-        content: FileContent::Text(render::spec),
-        behaviour: Behaviour::SPEC,
-        readers: Readers::USERS,
-        help: "its labels and ratios, in the syntax of `set`",
-    },
-    FileDef {
-        number: 7,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its replicated state as a JSON object",
-    },
-    FileDef {
-        number: 8,
-        name: "stats",
-        content: FileContent::Stream(stats::open, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "its host's resource usage: load, memory, disk",
-    },
-    FileDef {
-        number: 10,
-        name: "leaks",
-        content: FileContent::AdminOnly(leaks::open, false),
-        behaviour: Behaviour::LONG,
-        readers: Readers::ADMINS,
-        help: "one line per difference between its host's resources and the state",
-    },
-    FileDef {
-        number: 12,
-        name: "health",
-        content: FileContent::Live(health::text),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the health of its disk, memory, clock, hypervisor and certificate",
-    },
-    FileDef {
-        number: 13,
-        name: "usage",
-        content: FileContent::Stream(usage::open_node, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "its host's CPU, memory and disk usage over the last hour",
-    },
-    FileDef {
-        number: 14,
-        name: "vm-usage",
-        content: FileContent::Stream(usage::open_vms_of_node, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "the newest row of `usage` for each VM that runs on it",
-    },
-    FileDef {
-        number: 15,
-        name: "local",
-        content: FileContent::Stream(open_local, None),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "the lines of `status` that only the node itself knows, through any node",
-    },
-    FileDef {
-        number: 16,
-        name: "wait",
-        content: FileContent::Stream(wait::open, None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::USERS,
-        help: "blocks during a drain, then gives its schedule, or failed",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its role, lease, capacity, missing features and tasks, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::events(3, events::open_node, "its past events, then live ones")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::file(4, "sessions", Stream(sessions, None), Readers::USERS, "its 9P connections")
+        .behaves_as(Behaviour::SAMPLE),
+    row::file(5, "work", AdminOnly(log_feed::open, true), Readers::ADMINS,
+        "internal: the log feed for a worker node, one line per record").behaves_as(Behaviour::FEED),
+    row::file(6, "spec", Text(render::spec), Readers::USERS, "its labels and ratios, in the syntax of `set`")
+        .behaves_as(Behaviour::SPEC),
+    row::json(7, Live(render::json), "its replicated state as a JSON object"),
+    row::file(8, "stats", Stream(stats::open, None), Readers::USERS, "its host's resource usage: load, memory, disk")
+        .behaves_as(Behaviour::SAMPLE),
+    row::file(10, "leaks", AdminOnly(leaks::open, false), Readers::ADMINS,
+        "one line per difference between its host's resources and the state").behaves_as(Behaviour::LONG),
+    row::file(12, "health", Live(health::text), Readers::USERS,
+        "the health of its disk, memory, clock, hypervisor and certificate"),
+    row::file(13, "usage", Stream(usage::open_node, None), Readers::USERS,
+        "its host's CPU, memory and disk usage over the last hour").behaves_as(Behaviour::SAMPLE),
+    row::file(14, "vm-usage", Stream(usage::open_vms_of_node, None), Readers::USERS,
+        "the newest row of `usage` for each VM that runs on it").behaves_as(Behaviour::SAMPLE),
+    row::file(15, "local", Stream(open_local, None), Readers::USERS,
+        "the lines of `status` that only the node itself knows, through any node").behaves_as(Behaviour::SAMPLE),
+    row::wait(16, wait::open, "blocks during a drain, then gives its schedule, or failed"),
     CALL.numbered(17),
-    FileDef {
-        number: 18,
-        name: "hostdevs",
-        content: FileContent::Live(crate::hostdevs::render::inventory),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its USB and PCI devices, with their IOMMU groups, drivers, hostdevs and VMs",
-    },
-    FileDef {
-        number: 19,
-        name: "recovery",
-        content: FileContent::AdminOnly(recovery::open, false),
-        behaviour: Behaviour::LONG,
-        readers: Readers::ADMINS,
-        help: "the VMs that its loss strands, their backups, and how far `recover` is",
-    },
+    row::file(18, "hostdevs", Live(crate::hostdevs::render::inventory), Readers::USERS,
+        "its USB and PCI devices, with their IOMMU groups, drivers, hostdevs and VMs"),
+    row::file(19, "recovery", AdminOnly(recovery::open, false), Readers::ADMINS,
+        "the VMs that its loss strands, their backups, and how far `recover` is").behaves_as(Behaviour::LONG),
 ];
 
 static CALL: CallFile = CallFile::of(VERBS);

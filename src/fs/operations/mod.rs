@@ -5,8 +5,10 @@ mod render;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
+use super::core::row;
 use super::core::streams;
-use super::core::table::{CallFile, FileContent, FileDef, KindTable, ObjectMeta};
+use super::core::table::FileContent::{Live, Stream};
+use super::core::table::{CallFile, FileDef, KindTable, ObjectMeta};
 use super::core::verbs::{Verb, VerbAction};
 use super::vms::backup;
 use crate::core::facts::KindFacts;
@@ -14,82 +16,25 @@ use blixard_engine_state::operation::OperationState;
 use blixard_engine_state::{AccessTarget, Command, ObjectKind, OperationId, OperationVerb, Permission};
 use blixard_fs_tree::Behaviour;
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per running or recently ended operation",
-    },
-    FileDef {
-        number: 2,
-        name: "json",
-        content: FileContent::Live(render::all_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "the same as a JSON array",
-    },
-    FileDef {
-        number: 3,
-        name: "restore",
-        content: FileContent::Stream(backup::open_restore, Some(Permission::Create)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "holds the restore of a VM's backup while it is open",
-    },
-    FileDef {
-        number: 4,
-        name: "owners",
-        content: FileContent::Live(backup::owners),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "for restores: the last owner of each disk that was given away",
-    },
-    FileDef {
-        number: 5,
-        name: "readers",
-        content: FileContent::Stream(crate::dump::open_readers, None),
-        behaviour: Behaviour::LONG,
-        readers: Readers::USERS,
-        help: "the readers that serve /dump: your own, or all for an admin",
-    },
+    row::list(1, Live(render::list), "one line per running or recently ended operation"),
+    row::json(2, Live(render::all_json), "the same as a JSON array"),
+    row::file(3, "restore", Stream(backup::open_restore, Some(Permission::Create)), Readers::USERS,
+        "holds the restore of a VM's backup while it is open"),
+    row::file(4, "owners", Live(backup::owners), Readers::USERS,
+        "for restores: the last owner of each disk that was given away"),
+    row::file(5, "readers", Stream(crate::dump::open_readers, None), Readers::USERS,
+        "the readers that serve /dump: your own, or all for an admin").behaves_as(Behaviour::LONG),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its kind, VM, state and error, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
-    FileDef {
-        number: 4,
-        name: "wait",
-        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::ANYONE,
-        help: "blocks until it has ended, then gives done or failed",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its kind, VM, state and error, as `key value` lines"),
+    row::json(3, Live(render::json), "its status as a JSON object"),
+    row::wait(4, |request, mode| streams::one_line(request, mode, render::outcome),
+        "blocks until it has ended, then gives done or failed").read_by(Readers::ANYONE),
     CALL.numbered(5),
 ];
 

@@ -11,7 +11,9 @@ pub(crate) use requests::{RESTORE_USAGE, SAVE_USAGE};
 use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::{AdminOnly, Live, Stream};
+use crate::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
@@ -24,131 +26,37 @@ use blixard_text::attrs::AttrLine;
 use blixard_text::time::canonical_zone;
 use blixard_text::{Attr, Refusal};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "new",
-        content: FileContent::New(&CloneFile { right: Permission::Administer, command: new, usage }),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes to add a backup plan",
-    },
-    FileDef {
-        number: 2,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per backup plan",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "the same as a JSON array",
-    },
+    row::new(1, &CloneFile { right: Permission::Administer, command: new, usage },
+        "write attributes to add a backup plan"),
+    row::list(2, Live(render::list), "one line per backup plan"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "the same as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its state, last runs and attributes, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
-    FileDef {
-        number: 4,
-        name: "wait",
-        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::USERS,
-        help: "blocks until it has no run, then gives ok or failed",
-    },
-    FileDef {
-        number: 5,
-        name: "list",
-        content: FileContent::Stream(requests::open_list, None),
-        behaviour: Behaviour::LONG,
-        readers: Readers::USERS,
-        help: "the backups in its directory: your own, or all for an admin",
-    },
-    FileDef {
-        number: 6,
-        name: "restore",
-        content: FileContent::Stream(requests::open_restore, Some(Permission::Create)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "restores one of those; read it for the request",
-    },
-    FileDef {
-        number: 7,
-        name: "save",
-        content: FileContent::Stream(requests::open_save, Some(Permission::Create)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "backs up one of your VMs; read it for the request",
-    },
-    FileDef {
-        number: 8,
-        name: "vms",
-        content: FileContent::Live(render::vms),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the numbers of the VMs that it covers now, one per line",
-    },
-    FileDef {
-        number: 9,
-        name: "originals",
-        content: FileContent::Stream(requests::open_originals, None),
-        behaviour: Behaviour::LONG,
-        readers: Readers::USERS,
-        help: "the VM or volume that each of your backups is of, if it still exists",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its state, last runs and attributes, as `key value` lines"),
+    row::json(3, Live(render::json), "its status as a JSON object"),
+    row::wait(4, |request, mode| streams::one_line(request, mode, render::outcome),
+        "blocks until it has no run, then gives ok or failed"),
+    row::list(5, Stream(requests::open_list, None), "the backups in its directory: your own, or all for an admin")
+        .behaves_as(Behaviour::LONG),
+    row::file(6, "restore", Stream(requests::open_restore, Some(Permission::Create)), Readers::USERS,
+        "restores one of those; read it for the request"),
+    row::file(7, "save", Stream(requests::open_save, Some(Permission::Create)), Readers::USERS,
+        "backs up one of your VMs; read it for the request"),
+    row::file(8, "vms", Live(render::vms), Readers::USERS, "the numbers of the VMs that it covers now, one per line"),
+    row::file(9, "originals", Stream(requests::open_originals, None), Readers::USERS,
+        "the VM or volume that each of your backups is of, if it still exists").behaves_as(Behaviour::LONG),
     CALL.numbered(10),
-    FileDef {
-        number: 11,
-        name: "requests",
-        content: FileContent::Stream(requests::open_requests, Some(Permission::Create)),
-        behaviour: Behaviour::SAMPLE,
-        readers: Readers::USERS,
-        help: "your saves and restores with background=yes; cancel=NUMBER ends one",
-    },
-    FileDef {
-        number: 12,
-        name: "source",
-        content: FileContent::AdminOnly(source::open, true),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ADMINS,
-        help: "internal: its backups and their disks, for a node's `recover`",
-    },
-    FileDef {
-        number: 13,
-        name: "chunks",
-        content: FileContent::Stream(chunks::open, Some(Permission::Create)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the disks of your backups, for /dump; read it for its requests",
-    },
+    row::file(11, "requests", Stream(requests::open_requests, Some(Permission::Create)), Readers::USERS,
+        "your saves and restores with background=yes; cancel=NUMBER ends one").behaves_as(Behaviour::SAMPLE),
+    row::file(12, "source", AdminOnly(source::open, true), Readers::ADMINS,
+        "internal: its backups and their disks, for a node's `recover`"),
+    row::file(13, "chunks", Stream(chunks::open, Some(Permission::Create)), Readers::USERS,
+        "the disks of your backups, for /dump; read it for its requests"),
 ];
 
 /// Whoever says where or when a plan runs is told all of its risks, and not only the new ones.

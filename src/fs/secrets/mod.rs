@@ -6,7 +6,9 @@ mod value;
 use super::access::privacy::Readers;
 use super::core::events;
 use super::core::qid::kind;
-use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::row;
+use super::core::table::FileContent::{Ctl, Live, WriteOnly};
+use super::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -17,55 +19,16 @@ use blixard_text::host::HostPattern;
 use blixard_text::url_place::UrlPlace;
 use blixard_text::{Attr, Message, Refusal, message};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per secret",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write name=NAME to create a secret",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all secrets as a JSON array",
-    },
-    FileDef {
-        number: 4,
-        name: "events",
-        content: FileContent::Stream(events::open_all_secrets, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::ANYONE,
-        help: "live events of all secrets and of the cluster key; write from=SEQ to resume",
-    },
-    FileDef {
-        number: 5,
-        name: "status",
-        content: FileContent::Live(render::key_status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the cluster key's id, its nodes, its export and the progress of a rotation",
-    },
-    FileDef {
-        number: 6,
-        name: "ctl",
-        content: FileContent::Ctl(KEY_VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "verbs for the cluster key; read it to list them",
-    },
+    row::list(1, Live(render::list), "one line per secret"),
+    row::new(2, &CLONE_FILE, "write name=NAME to create a secret"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "all secrets as a JSON array"),
+    row::events(4, events::open_all_secrets,
+        "live events of all secrets and of the cluster key; write from=SEQ to resume").read_by(Readers::ANYONE),
+    row::status(5, Live(render::key_status),
+        "the cluster key's id, its nodes, its export and the progress of a rotation"),
+    row::file(6, "ctl", Ctl(KEY_VERBS), Readers::ANYONE, "verbs for the cluster key; read it to list them"),
     KEY_CALL.numbered(7),
 ];
 
@@ -73,39 +36,14 @@ static KEY_CALL: CallFile = CallFile::immediate(KEY_VERBS);
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Create, command: new, usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its owner, state and version, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "value",
-        content: FileContent::WriteOnly(value::open),
-        behaviour: Behaviour::SECRET,
-        readers: Readers::OWNER,
-        help: "write up to 1 MiB and close it to replace the value; it cannot be read",
-    },
-    FileDef {
-        number: 4,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its owner, state and version, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::file(3, "value", WriteOnly(value::open), Readers::OWNER,
+        "write up to 1 MiB and close it to replace the value; it cannot be read").behaves_as(Behaviour::SECRET),
+    row::json(4, Live(render::json), "its status as a JSON object"),
     CALL.numbered(5),
 ];
 

@@ -2,10 +2,11 @@
 
 mod render;
 
-use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::Live;
+use crate::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::{json, streams};
 use crate::vms::attrs::parse_name;
@@ -13,69 +14,23 @@ use blixard_engine_state::HealthState;
 use blixard_engine_state::attr_table::Names;
 use blixard_engine_state::storage::{CephChanges, CephSpec};
 use blixard_engine_state::{Command, ObjectKind, Permission, State, StorageVerb};
-use blixard_fs_tree::{Behaviour, OpenMode};
+use blixard_fs_tree::OpenMode;
 use blixard_text::{Attr, Refusal};
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "new",
-        content: FileContent::New(&CloneFile { right: Permission::Administer, command: new, usage }),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes to add a storage",
-    },
-    FileDef {
-        number: 2,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per storage",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "the same as a JSON array",
-    },
+    row::new(1, &CloneFile { right: Permission::Administer, command: new, usage }, "write attributes to add a storage"),
+    row::list(2, Live(render::list), "one line per storage"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "the same as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its health, use and attributes, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
-    FileDef {
-        number: 4,
-        name: "wait",
-        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::USERS,
-        help: "blocks until the nodes have tried it, then gives its health",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its health, use and attributes, as `key value` lines"),
+    row::json(3, Live(render::json), "its status as a JSON object"),
+    row::wait(4, |request, mode| streams::one_line(request, mode, render::outcome),
+        "blocks until the nodes have tried it, then gives its health"),
     CALL.numbered(5),
 ];
 

@@ -19,6 +19,8 @@ pub(super) use memory::LargeStates;
 use super::access::privacy::{Guests, Readers};
 use super::core::handles::FixedText;
 use super::core::qid::kind;
+use super::core::row;
+use super::core::table::FileContent::{Blob, Live};
 use super::core::table::{BlobFile, CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, Subdirectory};
 use crate::core::facts::KindFacts;
 use crate::core::json;
@@ -39,82 +41,26 @@ macro_rules! restricted_text {
     };
 }
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per OpenTofu or Terraform workspace",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CloneFile { right: Permission::Create, command: verbs::new, usage: verbs::usage }),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write name=NAME to create a workspace",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all workspaces as a JSON array",
-    },
+    row::list(1, Live(render::list), "one line per OpenTofu or Terraform workspace"),
+    row::new(2, &CloneFile { right: Permission::Create, command: verbs::new, usage: verbs::usage },
+        "write name=NAME to create a workspace"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "all workspaces as a JSON array"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(verbs::VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE.whole_for(Readers::USERS),
-        help: "its owner, serial, lineage and attributes, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "state",
-        content: FileContent::Blob(&state_file::CURRENT),
-        behaviour: Behaviour::DOCUMENT,
-        readers: Readers::USERS,
-        help: "the current state; to replace it, write a state, after a line lock=ID if any",
-    },
-    FileDef {
-        number: 4,
-        name: "lock",
-        content: restricted_text!(render::lock),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the lock's id, holder and age; empty if the workspace is not locked",
-    },
-    FileDef {
-        number: 5,
-        name: "lock.json",
-        content: restricted_text!(render::lock_info),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the holder's LockInfo, as its client sent it",
-    },
-    FileDef {
-        number: 6,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
+    row::ctl(1, verbs::VERBS),
+    row::status(2, Live(render::status), "its owner, serial, lineage and attributes, as `key value` lines")
+        .read_by(Readers::ANYONE.whole_for(Readers::USERS)),
+    row::file(3, "state", Blob(&state_file::CURRENT), Readers::USERS,
+        "the current state; to replace it, write a state, after a line lock=ID if any").behaves_as(Behaviour::DOCUMENT),
+    row::file(4, "lock", restricted_text!(render::lock), Readers::USERS,
+        "the lock's id, holder and age; empty if the workspace is not locked"),
+    row::file(5, "lock.json", restricted_text!(render::lock_info), Readers::USERS,
+        "the holder's LockInfo, as its client sent it"),
+    row::json(6, Live(render::json), "its status as a JSON object"),
     CALL.numbered(7),
 ];
 
@@ -133,32 +79,16 @@ static HISTORY: Subdirectory = Subdirectory {
     delete: None,
 };
 
-static HISTORY_FILES: &[FileDef] = &[FileDef {
-    number: 17,
-    name: "list",
-    content: FileContent::Live(render::history),
-    behaviour: Behaviour::PLAIN,
-    readers: Readers::USERS,
-    help: "one line per stored version, oldest first",
-}];
+#[rustfmt::skip]
+static HISTORY_FILES: &[FileDef] = &[
+    row::list(17, Live(render::history), "one line per stored version, oldest first"),
+];
 
+#[rustfmt::skip]
 static VERSION_FILES: &[FileDef] = &[
-    FileDef {
-        number: 18,
-        name: "status",
-        content: restricted_text!(render::version_status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "who wrote the version and when, its size and its hashes",
-    },
-    FileDef {
-        number: 19,
-        name: "state",
-        content: FileContent::Blob(&state_file::STORED),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the state, as it was written",
-    },
+    row::status(18, restricted_text!(render::version_status),
+        "who wrote the version and when, its size and its hashes"),
+    row::file(19, "state", Blob(&state_file::STORED), Readers::USERS, "the state, as it was written"),
 ];
 
 pub(super) static KIND: KindTable = KindTable {

@@ -6,7 +6,9 @@ use crate::access::privacy::Readers;
 use crate::core::facts::KindFacts;
 use crate::core::json;
 use crate::core::qid::kind;
-use crate::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use crate::core::row;
+use crate::core::table::FileContent::{Live, Stream, Text};
+use crate::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::core::verbs::{Attributes, Verb, VerbAction};
 use crate::core::views::{build, cell, keyword};
 use blixard_api::view;
@@ -25,68 +27,22 @@ use blixard_util::clock::system_millis;
 const SETTABLE: &[&str] =
     &["role", "uid", "within", "vms-max", "cpus-max", "memory-max", "disk-max", "images-max", "queued-jobs-max"];
 
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "list",
-        content: FileContent::Text(list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per user",
-    },
-    FileDef {
-        number: 2,
-        name: "new",
-        content: FileContent::New(&CLONE_FILE),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes, read the new user's number",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, one_json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all users as a JSON array",
-    },
+    row::list(1, Text(list), "one line per user"),
+    row::new(2, &CLONE_FILE, "write attributes, read the new user's number"),
+    row::json(3, Live(|request| json::array(request, &KIND, one_json)), "all users as a JSON array"),
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Permission::Administer, command: new, usage };
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "the user's role, uid, confinement, usage and quota, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(one_json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "the same as a JSON object",
-    },
-    FileDef {
-        number: 4,
-        name: "tokens",
-        content: FileContent::Stream(tokens::open, Some(Permission::Administer)),
-        behaviour: Behaviour::SHORT,
-        readers: Readers::ADMINS,
-        help: "the user's tokens for HTTP; write `issue` or `revoke token=ID`",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(status), "the user's role, uid, confinement, usage and quota, as `key value` lines"),
+    row::json(3, Live(one_json), "the same as a JSON object"),
+    row::file(4, "tokens", Stream(tokens::open, Some(Permission::Administer)), Readers::ADMINS,
+        "the user's tokens for HTTP; write `issue` or `revoke token=ID`").behaves_as(Behaviour::SHORT),
     CALL.numbered(5),
 ];
 

@@ -3,7 +3,9 @@
 use super::attrs::verb;
 use super::{chunks, disk, render, views};
 use crate::access::privacy::{Guests, Reader, Readers};
-use crate::core::table::{FileContent, FileDef, MemberScope, RequestContext, Subdirectory};
+use crate::core::row;
+use crate::core::table::FileContent::{Export, Restricted, Text};
+use crate::core::table::{FileDef, MemberScope, RequestContext, Subdirectory};
 use crate::core::verbs::Attributes;
 use blixard_engine_state::{Command, Conditions, Snapshot, SnapshotOrigin, State, VmId, VmVerb};
 use blixard_fs_tree::Behaviour;
@@ -22,40 +24,18 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     delete: Some(removal),
 };
 
-static FILES: &[FileDef] = &[FileDef {
-    number: 25,
-    name: "list",
-    content: FileContent::Text(list),
-    behaviour: Behaviour::PLAIN,
-    readers: Readers::USERS.and_guests(),
-    help: "one line per snapshot, oldest first",
-}];
+#[rustfmt::skip]
+static FILES: &[FileDef] = &[
+    row::list(25, Text(list), "one line per snapshot, oldest first").and_guests(),
+];
 
+#[rustfmt::skip]
 static SNAPSHOT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 26,
-        name: "status",
-        content: FileContent::Text(status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS.and_guests(),
-        help: "its state, time and size, as `key value` lines",
-    },
-    FileDef {
-        number: 27,
-        name: "disk",
-        content: FileContent::Export(disk::snapshot::open),
-        behaviour: Behaviour::EXPORT,
-        readers: Readers::OWNER,
-        help: "the disk as of this snapshot, as a qcow2 file",
-    },
-    FileDef {
-        number: 28,
-        name: "chunks",
-        content: FileContent::Restricted(chunks::open),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::OWNER,
-        help: "that disk's hashes and chunks, for backups; read it for its requests",
-    },
+    row::status(26, Text(status), "its state, time and size, as `key value` lines").and_guests(),
+    row::file(27, "disk", Export(disk::snapshot::open), Readers::OWNER, "the disk as of this snapshot, as a qcow2 file")
+        .behaves_as(Behaviour::EXPORT),
+    row::file(28, "chunks", Restricted(chunks::open), Readers::OWNER,
+        "that disk's hashes and chunks, for backups; read it for its requests"),
 ];
 
 /// The snapshots that the caller sees: none if a private cluster does not know the caller.

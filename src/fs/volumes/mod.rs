@@ -7,7 +7,9 @@ pub(crate) use attrs::attribute_docs;
 
 use super::access::privacy::Readers;
 use super::core::qid::kind;
-use super::core::table::{CallFile, CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::row;
+use super::core::table::FileContent::{Export, Live, Restricted};
+use super::core::table::{CallFile, CloneFile, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, json, streams};
 use super::vms::disk;
@@ -18,100 +20,29 @@ use blixard_fs_tree::Behaviour;
 use blixard_text::Refusal;
 
 // The texts are live, because the state records the use of a volume with its VM.
+#[rustfmt::skip]
 static FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "new",
-        content: FileContent::New(&CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage }),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "write attributes to create a volume",
-    },
-    FileDef {
-        number: 2,
-        name: "list",
-        content: FileContent::Live(render::list),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "one line per volume",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(|request| json::array(request, &KIND, render::json)),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "all volumes as a JSON array",
-    },
-    FileDef {
-        number: 4,
-        name: "events",
-        content: FileContent::Stream(events::open_all_volumes, Some(Permission::Read)),
-        behaviour: Behaviour::EVENTS,
-        readers: Readers::USERS,
-        help: "live events of all volumes; write from=SEQ to resume",
-    },
+    row::new(1, &CloneFile { right: Permission::Create, command: attrs::new, usage: attrs::usage },
+        "write attributes to create a volume"),
+    row::list(2, Live(render::list), "one line per volume"),
+    row::json(3, Live(|request| json::array(request, &KIND, render::json)), "all volumes as a JSON array"),
+    row::events(4, events::open_all_volumes, "live events of all volumes; write from=SEQ to resume"),
 ];
 
+#[rustfmt::skip]
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef {
-        number: 1,
-        name: "ctl",
-        content: FileContent::Ctl(VERBS),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::ANYONE,
-        help: "control verbs; read it to list them",
-    },
-    FileDef {
-        number: 2,
-        name: "status",
-        content: FileContent::Live(render::status),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::USERS,
-        help: "its state, size, VM and node, as `key value` lines",
-    },
-    FileDef {
-        number: 3,
-        name: "json",
-        content: FileContent::Live(render::json),
-        behaviour: Behaviour::JSON,
-        readers: Readers::USERS,
-        help: "its status as a JSON object",
-    },
-    FileDef {
-        number: 4,
-        name: "wait",
-        content: FileContent::Stream(|request, mode| streams::one_line(request, mode, render::outcome), None),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::USERS,
-        help: "blocks until it has no work, then gives its state",
-    },
-    FileDef {
-        number: 5,
-        name: "data",
-        content: FileContent::Restricted(|request, mode| {
-            disk::open(request, DiskKey::Named(VolumeId(request.object)), mode)
-        }),
-        behaviour: Behaviour::DISK,
-        readers: Readers::OWNER,
-        help: "its contents as a qcow2 file, to read or replace while no guest uses it",
-    },
-    FileDef {
-        number: 6,
-        name: "chunks",
-        content: FileContent::Restricted(super::vms::chunks::open_volume),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::OWNER,
-        help: "the chunks of a detached volume, for backups; read it for its requests",
-    },
-    FileDef {
-        number: 7,
-        name: "lost",
-        content: FileContent::Export(super::vms::lost::open_volume),
-        behaviour: Behaviour::LONG,
-        readers: Readers::OWNER,
-        help: "looks for its files; empty unless they are gone",
-    },
+    row::ctl(1, VERBS),
+    row::status(2, Live(render::status), "its state, size, VM and node, as `key value` lines"),
+    row::json(3, Live(render::json), "its status as a JSON object"),
+    row::wait(4, |request, mode| streams::one_line(request, mode, render::outcome),
+        "blocks until it has no work, then gives its state"),
+    row::file(5, "data",
+        Restricted(|request, mode| disk::open(request, DiskKey::Named(VolumeId(request.object)), mode)), Readers::OWNER,
+        "its contents as a qcow2 file, to read or replace while no guest uses it").behaves_as(Behaviour::DISK),
+    row::file(6, "chunks", Restricted(super::vms::chunks::open_volume), Readers::OWNER,
+        "the chunks of a detached volume, for backups; read it for its requests"),
+    row::file(7, "lost", Export(super::vms::lost::open_volume), Readers::OWNER,
+        "looks for its files; empty unless they are gone").behaves_as(Behaviour::LONG),
     CALL.numbered(8),
 ];
 

@@ -18,7 +18,9 @@ pub(crate) use registry::ExecSessions;
 pub(crate) use request::USAGE as NEW_USAGE;
 
 use crate::access::privacy::{Guests, Readers};
-use crate::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
+use crate::core::row;
+use crate::core::table::FileContent::Stream;
+use crate::core::table::{FileDef, MemberScope, Subdirectory};
 use blixard_engine_state::{AccessTarget, Permission, VmId};
 use blixard_fs_tree::Behaviour;
 
@@ -35,56 +37,24 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     delete: None,
 };
 
-static FILES: &[FileDef] = &[FileDef {
-    number: 17,
-    name: "new",
-    content: FileContent::Stream(new::open, Some(Permission::Use)),
-    behaviour: Behaviour::PLAIN,
-    readers: Readers::ANYONE.and_ancestors(),
-    help: "write a command to run in the guest, read the session's number",
-}];
+#[rustfmt::skip]
+static FILES: &[FileDef] = &[
+    row::file(17, "new", Stream(new::open, Some(Permission::Use)), Readers::ANYONE.and_ancestors(),
+        "write a command to run in the guest, read the session's number"),
+];
 
+#[rustfmt::skip]
 static SESSION_FILES: &[FileDef] = &[
-    FileDef {
-        number: 18,
-        name: "ctl",
-        content: FileContent::Stream(files::open_ctl, Some(Permission::Use)),
-        behaviour: Behaviour::PLAIN,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "verbs: signal, resize, eof, close; read it for their usage",
-    },
-    FileDef {
-        number: 19,
-        name: "in",
-        content: FileContent::Stream(files::open_in, Some(Permission::Use)),
-        behaviour: Behaviour::INPUT,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "the command's standard input",
-    },
-    FileDef {
-        number: 20,
-        name: "out",
-        content: FileContent::Stream(files::open_out, Some(Permission::Use)),
-        behaviour: Behaviour::PIPE,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "its standard output; reading consumes it",
-    },
-    FileDef {
-        number: 21,
-        name: "err",
-        content: FileContent::Stream(files::open_err, Some(Permission::Use)),
-        behaviour: Behaviour::PIPE,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "its standard error; reading consumes it",
-    },
-    FileDef {
-        number: 22,
-        name: "wait",
-        content: FileContent::Stream(files::open_wait, Some(Permission::Use)),
-        behaviour: Behaviour::WAIT,
-        readers: Readers::OWNER.and_ancestors(),
-        help: "blocks until it has exited, then gives its exit status",
-    },
+    row::file(18, "ctl", Stream(files::open_ctl, Some(Permission::Use)), Readers::OWNER.and_ancestors(),
+        "verbs: signal, resize, eof, close; read it for their usage"),
+    row::file(19, "in", Stream(files::open_in, Some(Permission::Use)), Readers::OWNER.and_ancestors(),
+        "the command's standard input").behaves_as(Behaviour::INPUT),
+    row::file(20, "out", Stream(files::open_out, Some(Permission::Use)), Readers::OWNER.and_ancestors(),
+        "its standard output; reading consumes it").behaves_as(Behaviour::PIPE),
+    row::file(21, "err", Stream(files::open_err, Some(Permission::Use)), Readers::OWNER.and_ancestors(),
+        "its standard error; reading consumes it").behaves_as(Behaviour::PIPE),
+    row::file(22, "wait", Stream(files::open_wait, Some(Permission::Use)), Readers::OWNER.and_ancestors(),
+        "blocks until it has exited, then gives its exit status").behaves_as(Behaviour::WAIT),
 ];
 
 fn members(scope: &MemberScope<'_>) -> Vec<(u64, String)> {
