@@ -1,7 +1,6 @@
 //! An HTTP proxy for one client's connection. Bodies pass as streams, and upgraded connections as bytes.
 
 mod activity;
-mod repair;
 pub(crate) mod upgrade;
 mod upload;
 
@@ -21,7 +20,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Method, StatusCode, Version, client, server};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use repair::Repaired;
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -153,7 +151,6 @@ impl Session {
         allows_half_close: bool,
         handle: impl Fn(hyper::Request<Incoming>) -> F + Send,
     ) -> io::Result<()> {
-        let client = TokioIo::new(Repaired::new(client, repair::Http1::default()));
         let connection = server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .half_close(allows_half_close)
@@ -161,7 +158,7 @@ impl Session {
             .max_buf_size(HEAD_BYTES_MAX as usize)
             .max_headers(HEADERS_MAX)
             .preserve_header_case(true)
-            .serve_connection(client, service_fn(handle));
+            .serve_connection(TokioIo::new(client), service_fn(handle));
         connection.with_upgrades().await.map_err(io::Error::other)?;
         let Some((client, server)) = self.upgraded.lock().take() else { return Ok(()) };
         let (client, server) = futures::future::try_join(client, server).await.map_err(io::Error::other)?;
@@ -174,7 +171,6 @@ impl Session {
         window_bytes: u32,
         handle: impl Fn(hyper::Request<Incoming>) -> F + Send,
     ) -> io::Result<()> {
-        let client = TokioIo::new(Repaired::new(client, repair::Http2::default()));
         let executor = Streams { scope: self.scope(), activity: self.streams.clone() };
         let handle = move |request: hyper::Request<Incoming>| {
             let is_upload = !request.body().is_end_stream();
@@ -190,7 +186,7 @@ impl Session {
             .max_send_buf_size(BUFFER_BYTES)
             .initial_connection_window_size(window_bytes)
             .initial_stream_window_size(window_bytes / 4 * 3)
-            .serve_connection(client, service_fn(handle));
+            .serve_connection(TokioIo::new(client), service_fn(handle));
         let mut connection = pin!(connection);
         // The second round is for a client that ignores the request to close.
         for limit in [HEAD_TIMEOUT, HANDSHAKE_TIMEOUT] {

@@ -272,19 +272,31 @@ async fn an_upgrade_passes_unless_it_could_carry_requests() {
 }
 
 #[tokio::test]
-async fn curl_sends_json_in_a_query_and_many_headers_in_every_protocol() {
+async fn curl_sends_an_odd_target_and_many_headers_in_every_protocol() {
     let names = Names::start().await;
     let many = Vec::from_iter((0..120).map(|number| format!("X-{number}: 1")));
     let reply = format!("HTTP/1.0 200 OK\r\nX-Folded: a\r\n b\r\n{}\r\n\r\n", many.join("\r\n"));
+    let target = "/{\"a\"}|^?q={%22a%22:[1]}|^`";
     for version in ["1.0", "1.1", "2"] {
-        // A long path of letters is sent in the Huffman code.
-        let mut curl = names.curl(version, &format!("/{}?q={{\"a\":1}}", "a".repeat(20)));
+        let mut curl = names.curl(version, target);
         curl.args(many.iter().flat_map(|header| ["-H", header]));
         let answer = async { names.public.answer(&reply).await.0 };
         let (output, request) = with_timeout("curl", join(curl.output(), answer)).await;
-        assert!(request.second_word().ends_with("a?q={%22a%22:1}") && request.header("x-119").is_some());
+        assert!(request.second_word().ends_with(target) && request.header("x-119").is_some());
         let head = String::from_utf8(output.unwrap().stdout).unwrap().to_lowercase();
         assert!(head.starts_with(&format!("http/{version} 200")), "{head}");
         assert!(head.contains("x-folded: a b\r\n") && head.contains("x-119: 1"), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_target_that_lacks_its_escapes_is_refused() {
+    const CURL_STREAM_ERROR: i32 = 92;
+    let names = Names::start().await;
+    for target in ["/?q={\"a\":1}", "/<b>", "/`"] {
+        let output = with_timeout("curl", names.curl("1.1", target).output()).await.unwrap();
+        assert!(output.stdout.starts_with(b"HTTP/1.1 400"), "{target}: {output:?}");
+        let output = with_timeout("curl", names.curl("2", target).output()).await.unwrap();
+        assert_eq!(output.status.code(), Some(CURL_STREAM_ERROR), "{target}: {output:?}");
     }
 }

@@ -4,9 +4,9 @@ use crate::support::random::Random;
 
 const METHODS: &[&str] = &["GET", "GET", "HEAD", "POST", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "PROPFIND"];
 const SEGMENTS: &[&str] = &["a", "index.html", "a%2Fb", "%C3%A9", "..", ".", "", "a;b=c", "@me", "*", "~x", "[1]"];
-const ODD_SEGMENTS: &[&str] = &["\u{c3}\u{a9}", "\u{ff}", "{\"a\"}", "<b>", "`", "a|b^", "a\\b", "%zz"];
-const QUERIES: &[&str] =
-    &["", "", "?", "?a=1&b", "?q={\"a\":1}", "?<b>", "?a=%zz;b", "?a=\u{ff}", "?a[]=1|2`", "?u=http://x/?y"];
+/// No target has what hyper refuses.
+const ODD_SEGMENTS: &[&str] = &["\u{c3}\u{a9}", "{\"a\"}", "a|b^", "a\\b", "%zz"];
+const QUERIES: &[&str] = &["", "", "?", "?a=1&b", "?q={a:1}", "?a=%zz;b", "?a=%FF", "?a[]=1|2`", "?u=http://x/?y"];
 const BODY_BYTES: &[usize] = &[0, 1, 100, 100, 5_000, 70_000];
 const STATUSES: &[&str] = &[
     "200 OK",
@@ -45,7 +45,6 @@ const REQUEST_HEADERS: &[&str] = &[
     "Proxy-Authorization: Basic b3du",
 ];
 const HTTP1_REQUEST_HEADERS: &[&str] = &[
-    "X-Folded: one\r\n\ttwo\r\n  three",
     "X-Tight:1",
     "Connection: keep-alive, X-Hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5",
     "Connection: X-Forwarded-For",
@@ -104,8 +103,7 @@ pub struct Case {
 impl Case {
     pub fn generate(random: &mut Random) -> Case {
         let target = target(random);
-        // The test's client of HTTP/2 cannot send what hyper refuses.
-        let is_http2 = random.below(2) == 0 && hyper::Uri::try_from(bytes_of(&target)).is_ok();
+        let is_http2 = random.below(2) == 0;
         let upgrade = (!is_http2 && random.below(6) == 0).then(|| pick(random, UPGRADES));
         let method = if upgrade.is_some() { "GET" } else { pick(random, METHODS) };
 

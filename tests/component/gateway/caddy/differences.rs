@@ -121,8 +121,8 @@ pub const INTENDED: &[Intended] = &[
     },
     // The same message in another form.
     Intended {
-        reason: "the gateway escapes what hyper refuses in a target, and Caddy what Go refuses in a path",
-        applies: |seen| seen.fact == "request target" && seen.ours == Some(&escaped(&seen.case.target)),
+        reason: "Caddy escapes what Go refuses in a path",
+        applies: |seen| seen.fact == "request target" && seen.ours == Some(&seen.case.target),
     },
     Intended {
         reason: "each proxy frames a body in its own way; the bodies are compared",
@@ -174,16 +174,4 @@ fn cookies(header: Option<&str>) -> impl Iterator<Item = &str> {
 /// The path, and the query with its `?`.
 fn split_target(target: &str) -> (&str, &str) {
     target.split_at(target.find('?').unwrap_or(target.len()))
-}
-
-/// What the guest should get.
-fn escaped(target: &str) -> String {
-    let (path, query) = split_target(target);
-    let escaped = path.replace('`', "%60") + &query.replace('"', "%22");
-    let escaped = escaped.replace('<', "%3C").replace('>', "%3E");
-    if !target.contains('\u{ff}') {
-        return escaped;
-    }
-    // It is not UTF-8.
-    escaped.replace('\u{ff}', "%FF").replace("\u{c3}\u{a9}", "%C3%A9")
 }
