@@ -156,21 +156,7 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// A `%` without two hexadecimal digits stands for itself.
 pub fn unescape(text: &str) -> Vec<u8> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let mut bytes = Vec::new();
-    let mut rest = text.as_bytes();
-    while let [first, after_first @ ..] = rest {
-        if let [b'%', high, low, after_escape @ ..] = rest
-            && let (Some(high), Some(low)) = (digit(high), digit(low))
-        {
-            bytes.push((high * 16 + low) as u8);
-            rest = after_escape;
-        } else {
-            bytes.push(*first);
-            rest = after_first;
-        }
-    }
-    bytes
+    percent_encoding::percent_decode_str(text).collect()
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ mod proxy;
 mod readable;
 mod risks;
 mod secret;
+mod shell;
 mod spec_file;
 mod specs;
 mod spellings;

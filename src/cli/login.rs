@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use url::Url;
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
 const REPLY_BYTES_MAX: u64 = 64 << 10;
@@ -53,34 +54,20 @@ struct Dashboard {
 
 fn parse_address(text: &str) -> Result<Dashboard, &'static str> {
     const EXPECTED: &str = "give the address of the dashboard, such as admin.example.org or alpha:5680";
-    let text = text.trim().to_lowercase();
-    let (scheme, rest) = text.split_once("://").unwrap_or(("https", &text));
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let host_and_port = authority.rsplit('@').next().unwrap_or_default();
-    let host = match host_and_port.rsplit_once(':') {
-        // The colons are those of an IPv6 address.
-        Some(_) if host_and_port.ends_with(']') => host_and_port,
-        Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        Some(_) => return Err(EXPECTED),
-        None => host_and_port,
-    };
-    let is_host = !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-._[:]".contains(c));
-    if !is_host || !matches!(scheme, "http" | "https") {
+    let text = text.trim();
+    let default_scheme = if text.contains("://") { "" } else { "https://" };
+    let url = Url::parse(&format!("{default_scheme}{text}")).map_err(|_| EXPECTED)?;
+    let host = url.host_str().ok_or(EXPECTED)?;
+    // A dial string such as tls!alpha!5640 is a valid host of a URL.
+    if host.contains('!') || !matches!(url.scheme(), "http" | "https") {
         return Err(EXPECTED);
     }
-    Ok(Dashboard { origin: format!("{scheme}://{host_and_port}"), host: host.to_owned() })
+    Ok(Dashboard { origin: url.origin().ascii_serialization(), host: host.to_owned() })
 }
 
 /// Returns the text to print.
 pub(super) async fn run(args: &LoginArgs) -> io::Result<String> {
     let name = args.context.as_deref().unwrap_or(&args.host.host);
-    // The browser converts such a name for the link. The client has no tables to do that for the context.
-    if args.context.is_none() && !name.is_ascii() {
-        return Err(io::Error::other(format!(
-            "the host '{name}' cannot name a context, because it is not ASCII; add --context NAME, or give the \
-             host's xn-- form"
-        )));
-    }
     let path = Identity::config_dir().join(format!("login-{name}.pem"));
     let usable = name::check(name).map_err(|refusal| refusal.message).and_then(|()| context::check_free(name, &path));
     usable.map_err(|reason| io::Error::other(format!("{reason}; give another name with --context")))?;
@@ -166,7 +153,8 @@ mod tests {
         for (text, origin, host) in [
             ("Admin.example.org", "https://admin.example.org", "admin.example.org"),
             ("alpha:5680/#vms", "https://alpha:5680", "alpha"),
-            ("HTTP://ann@127.0.0.1:80?a=b", "http://127.0.0.1:80", "127.0.0.1"),
+            ("HTTP://ann@127.0.0.1:80?a=b", "http://127.0.0.1", "127.0.0.1"),
+            ("bücher.example", "https://xn--bcher-kva.example", "xn--bcher-kva.example"),
             ("[::1]", "https://[::1]", "[::1]"),
             ("[::1]:5680", "https://[::1]:5680", "[::1]"),
         ] {

@@ -126,24 +126,20 @@ impl Settings {
                         mode: mode.parse().ok()?,
                         owner: None,
                         is_writable: false,
-                        contents: from_hex(digits)?,
+                        contents: hex::decode(digits).ok()?,
                     });
                 }
                 "file-owner" => settings.files.last_mut()?.owner = Some(value.to_owned()),
                 "file-writable" => settings.files.last_mut()?.is_writable = value == "true",
                 "secret" => {
                     let (name, digits) = value.split_once(':')?;
-                    settings.secret_files.push((name.to_owned(), from_hex(digits)?));
+                    settings.secret_files.push((name.to_owned(), hex::decode(digits).ok()?));
                 }
                 _ => {}
             }
         }
         Some(settings)
     }
-}
-
-fn from_hex(digits: &str) -> Option<Vec<u8>> {
-    digits.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

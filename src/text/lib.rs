@@ -16,7 +16,6 @@ pub mod env_file;
 pub mod error_record;
 mod escape;
 pub mod guest_file;
-mod hex;
 pub mod host;
 pub mod kv;
 pub mod log_filter;
@@ -40,7 +39,7 @@ pub use attribute_doc::AttributeDoc;
 pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
 pub use escape::{escaped, is_unprintable, one_line};
-pub use hex::hex;
+pub use hex::encode as hex;
 pub use message::{Message, Part};
 pub use refusal::{Code, Refusal};
 

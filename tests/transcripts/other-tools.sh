@@ -86,5 +86,3 @@ $ script -qc 'blixard logs 2; blixard ls' /dev/null < /dev/null | grep -o "'blix
 
 $ blixard context add lab alpha > /dev/null; BLIXARD_COMPLETE=fish blixard -- blixard context use l
 lab
-$ fails blixard login bücher.invalid --paste < /dev/null
-blixard: ...not ASCII; add --context NAME...

@@ -1,8 +1,9 @@
 //! `blixard inventory`: the VMs as an Ansible inventory.
 
 use super::DOMAIN;
-use super::ssh::{options, shell_line};
+use super::ssh::options;
 use crate::objects::read::select;
+use crate::shell;
 use crate::vms::group::is_usable;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
@@ -77,7 +78,7 @@ fn variables(program: &[String], vm: &view::Vm) -> Value {
     json!({
         // Ansible shares a connection among the hosts with one address.
         "ansible_host": format!("vm-{}.blixard", vm.mac.replace(':', "")),
-        "ansible_ssh_common_args": shell_line(&options(program, vm)) + " -oStrictHostKeyChecking=accept-new",
+        "ansible_ssh_common_args": shell::line(&options(program, vm)) + " -oStrictHostKeyChecking=accept-new",
         "blixard_id": vm.id,
         "blixard_state": vm.state,
         "blixard_ip": vm.ip,

@@ -2,6 +2,7 @@
 
 use super::ssh_line::{Settings, SshLine, cannot_run};
 use super::{DOMAIN, find_host};
+use crate::shell;
 use blixard_client::internal::Session;
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
@@ -92,14 +93,7 @@ pub(super) fn options(program: &[String], vm: &view::Vm) -> [String; 2] {
 fn settings(program: &[String], vm: &view::Vm) -> [(&'static str, String); 2] {
     let created = vm.created.replace([':', '.'], "-").to_lowercase();
     [
-        ("ProxyCommand", format!("{} dial {} %p", shell_line(program).replace('%', "%%"), vm.id)),
+        ("ProxyCommand", format!("{} dial {} %p", shell::line(program).replace('%', "%%"), vm.id)),
         ("HostKeyAlias", format!("blixard-{}-{created}", vm.id)),
     ]
-}
-
-pub(super) fn shell_line(words: &[String]) -> String {
-    let is_plain = |word: &str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-=,".contains(&byte));
-    let quoted =
-        |word: &String| if is_plain(word) { word.clone() } else { format!("'{}'", word.replace('\'', r"'\''")) };
-    Vec::from_iter(words.iter().map(quoted)).join(" ")
 }

@@ -1,5 +1,6 @@
 //! Tells the command of `blixard run` from its attributes.
 
+use crate::shell;
 use blixard_command::failure::Failure;
 
 /// Returns the command and the attributes. If every word contains `=`, the first is the command, unless it would run
@@ -38,14 +39,7 @@ fn suggestion(words: &[&str], start: usize) -> String {
     let end = words.iter().rposition(|word| !is_attribute(word)).unwrap_or(start);
     let cmd = words.get(start..=end).unwrap_or_default().join(" ");
     let attrs = words.iter().take(start).chain(words.iter().skip(end + 1)).copied();
-    std::iter::once(cmd.as_str()).chain(attrs).map(shell_quote).collect::<Vec<_>>().join(" ")
-}
-
-fn shell_quote(word: &str) -> String {
-    if word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"=-_.,:/".contains(&byte)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    shell::line(std::iter::once(cmd.as_str()).chain(attrs))
 }
 
 #[cfg(test)]
@@ -80,7 +74,7 @@ mod tests {
     #[test]
     fn the_hint_keeps_the_attributes() {
         assert!(outcome("echo", &["hello"]).ends_with("blixard run 'echo hello'"));
-        assert!(outcome("vm=web", &["echo", "a=b", "c", "cpus=2"]).ends_with("run 'echo a=b c' vm=web cpus=2"));
-        assert!(outcome("dd if=x", &["it's"]).ends_with(r"run 'dd if=x it'\''s'"));
+        assert!(outcome("vm=web", &["echo", "a=b", "c", "cpus=2"]).ends_with("run 'echo a=b c' 'vm=web' 'cpus=2'"));
+        assert!(outcome("dd if=x", &["it's"]).ends_with(r#"run "dd if=x it's""#));
     }
 }

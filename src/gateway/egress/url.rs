@@ -1,8 +1,14 @@
 //! Finds and fills a secret's place in a URL. Pure.
 
-use blixard_text::url_place::{UrlPlace, is_unreserved};
+use blixard_text::url_place::UrlPlace;
 use hyper::Uri;
 use hyper::http::uri::PathAndQuery;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+
+/// All but the unreserved characters of RFC 3986.
+const ESCAPED_IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Telegram's tokens have a colon, which is an ordinary character of a path.
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED_IN_QUERY.remove(b':');
 
 /// The path and the query.
 pub(super) fn target(uri: &Uri) -> &str {
@@ -53,37 +59,12 @@ pub(super) fn replace(uri: &Uri, place: &UrlPlace, placeholder: &str, encoded: &
 
 /// Percent-encodes a value, so that it cannot reach beyond its place.
 pub(super) fn encode(value: &[u8], place: &UrlPlace) -> String {
-    let mut encoded = String::new();
-    for byte in value {
-        // Telegram's tokens have a colon, which is an ordinary character of a path.
-        if is_unreserved(char::from(*byte)) || *byte == b':' && place.path().is_some() {
-            encoded.push(char::from(*byte));
-        } else {
-            encoded += &format!("%{byte:02X}");
-        }
-    }
-    encoded
+    percent_encode(value, if place.path().is_some() { ESCAPED_IN_PATH } else { ESCAPED_IN_QUERY }).to_string()
 }
 
 /// Removes one level of percent-encoding. A malformed escape stays.
-pub(super) fn decode(mut text: &[u8]) -> Vec<u8> {
-    let mut decoded = Vec::with_capacity(text.len());
-    while let [first, rest @ ..] = text {
-        if let [b'%', high, low, after @ ..] = text
-            && let Some(byte) = byte_of(*high, *low)
-        {
-            decoded.push(byte);
-            text = after;
-        } else {
-            decoded.push(*first);
-            text = rest;
-        }
-    }
-    decoded
-}
-
-fn byte_of(high: u8, low: u8) -> Option<u8> {
-    u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
+pub(super) fn decode(text: &[u8]) -> Vec<u8> {
+    percent_decode(text).collect()
 }
 
 #[cfg(test)]

@@ -31,11 +31,7 @@ pub(super) fn read_hex(dir: &DiskPath) -> Result<String, LogError> {
 }
 
 pub(super) fn read(dir: &DiskPath) -> Result<[u8; SECRET_BYTES], LogError> {
-    let text = read_hex(dir)?;
-    let digits =
-        |index: usize| text.get(2 * index..2 * index + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-    let bytes: Option<Vec<u8>> = (0..SECRET_BYTES).map(digits).collect();
-    let secret = bytes.and_then(|bytes| bytes.try_into().ok()).filter(|_| text.len() == 2 * SECRET_BYTES);
+    let secret = hex::decode(read_hex(dir)?).ok().and_then(|bytes| bytes.try_into().ok());
     secret.ok_or_else(|| {
         LogError::Failed(format!(
             "{} is invalid: it must hold {} hexadecimal digits, the same on all nodes: copy it from another node; on \
