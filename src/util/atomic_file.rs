@@ -2,9 +2,9 @@
 
 use super::disk_reserve;
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Atomically and durably creates or replaces a file with this mode. After a crash or an error the file has either its
@@ -16,23 +16,39 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
 
 /// Like [`replace`], for one of several writers, which each have a suffix of their own for the temporary file.
 pub fn replace_with_suffix(path: &Path, suffix: &str, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    write_and_rename(path, suffix, mode, bytes, File::sync_all)?;
+    match path.parent() {
+        Some(dir) => File::open(dir)?.sync_all(),
+        None => Ok(()),
+    }
+}
+
+/// Like [`replace`], without waiting for the disk: for a file that means nothing after a power failure. The umask does
+/// not apply.
+pub fn replace_unsynced(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    write_and_rename(path, ".new", mode, bytes, |file| file.set_permissions(Permissions::from_mode(mode)))
+}
+
+fn write_and_rename(
+    path: &Path,
+    suffix: &str,
+    mode: u32,
+    bytes: &[u8],
+    before_rename: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<()> {
     let mut name = path.file_name().map_or_else(OsString::new, OsString::from);
     name.push(suffix);
     let temp_path = path.with_file_name(name);
     let create = || OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temp_path);
     let file = disk_reserve::retry(0, create)?;
     let written = disk_reserve::write_all(&file, bytes)
-        .and_then(|()| file.sync_all())
+        .and_then(|()| before_rename(&file))
         .and_then(|()| disk_reserve::retry(0, || std::fs::rename(&temp_path, path)));
     if written.is_err() {
         // The temporary file may have filled the disk.
         let _best_effort = std::fs::remove_file(&temp_path);
     }
-    written?;
-    match path.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
-    }
+    written
 }
 
 /// Starts writeback of a range of the file without waiting for it. Otherwise dirty pages accumulate, and the final
@@ -48,7 +64,6 @@ pub fn start_writeback(file: &File, offset: u64, bytes: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn a_file_is_replaced_completely() {

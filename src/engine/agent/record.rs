@@ -5,6 +5,7 @@
 
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_hypervisor::{ConsoleLog, Hypervisor, LaunchSpec, VmExit, VmProcessId};
+use blixard_util::atomic_file;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -82,10 +83,8 @@ impl VmRecords {
     }
 
     pub(crate) fn write(&self, record: &VmRecord) -> io::Result<()> {
-        let dir = self.vm_dir(record.machine.vm);
-        let new = dir.join("record.new");
-        blixard_util::disk_reserve::write(&new, serde_json::to_vec(record)?)?;
-        std::fs::rename(new, dir.join("record"))
+        let path = self.vm_dir(record.machine.vm).join("record");
+        atomic_file::replace_unsynced(&path, 0o600, &serde_json::to_vec(record)?)
     }
 
     /// Removes the record, once the process is gone.

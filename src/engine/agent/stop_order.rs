@@ -4,6 +4,7 @@
 
 use blixard_engine_host::files::remove_if_exists;
 use blixard_engine_state::{NodeId, State, VmId};
+use blixard_util::atomic_file;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -31,9 +32,7 @@ impl StopOrder {
         if self.0.is_empty() {
             return remove_if_exists(&file);
         }
-        let new = file.with_extension("new");
-        blixard_util::disk_reserve::write(&new, serde_json::to_vec(&self.0)?)?;
-        std::fs::rename(new, file)
+        atomic_file::replace_unsynced(&file, 0o600, &serde_json::to_vec(&self.0)?)
     }
 
     pub(crate) fn dependents_of(&self, vm: VmId) -> Vec<VmId> {

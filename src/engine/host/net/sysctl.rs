@@ -11,6 +11,7 @@ use super::topology::Topology;
 use crate::HostError;
 use crate::files::ignore_missing;
 use crate::process::boot_id;
+use blixard_util::atomic_file;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -199,10 +200,8 @@ impl Sysctls {
         let saved = if self.journal.originals.is_empty() {
             std::fs::remove_file(&self.file)
         } else {
-            let temporary = self.file.with_extension("new");
             let text = serde_json::to_vec(&self.journal).map_err(io::Error::from);
-            text.and_then(|text| blixard_util::disk_reserve::write(&temporary, text))
-                .and_then(|()| std::fs::rename(temporary, &self.file))
+            text.and_then(|text| atomic_file::replace_unsynced(&self.file, 0o600, &text))
         };
         saved.map_err(|error| HostError::io(self.file.display(), error))
     }

@@ -1,9 +1,10 @@
 //! UEFI firmware: the files of Debian's `ovmf` package, and each VM's variable store.
 
 use crate::HypervisorError;
+use blixard_util::atomic_file;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::os::unix::fs::fchown;
 use std::path::Path;
 
 /// The end of the GUID of UEFI's global variables, and the name `PK`, as they stand in a variable store.
@@ -70,10 +71,6 @@ fn open_or_create(vars: &Path, template: &str) -> io::Result<File> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => return opened,
     }
-    let partial = vars.with_extension("partial");
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    io::copy(&mut File::open(template)?, &mut file)?;
-    file.sync_all()?;
-    std::fs::rename(partial, vars)?;
-    Ok(file)
+    atomic_file::replace(vars, 0o600, &std::fs::read(template)?)?;
+    File::open(vars)
 }

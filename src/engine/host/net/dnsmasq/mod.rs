@@ -13,6 +13,7 @@ use super::topology::{Guest, HostNames, Pool, Topology};
 use super::{blocking, links};
 use crate::HostError;
 use crate::files::ignore_missing;
+use blixard_util::atomic_file;
 use process::Dnsmasq;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -195,14 +196,12 @@ impl Servers {
 
     /// Replaces a file atomically. Only root and dnsmasq's group can enter the directory.
     fn write(&self, path: &Path, text: &str) -> Result<(), HostError> {
-        let (directory, temporary) = (self.names.run_dir(), path.with_extension("new"));
+        let directory = self.names.run_dir();
         let write = || -> io::Result<()> {
             std::fs::create_dir_all(&directory)?;
             std::os::unix::fs::chown(&directory, None, Some(process::UID))?;
             std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o750))?;
-            blixard_util::disk_reserve::write(&temporary, text)?;
-            std::fs::set_permissions(&temporary, PermissionsExt::from_mode(0o644))?;
-            std::fs::rename(&temporary, path)
+            atomic_file::replace_unsynced(path, 0o644, text.as_bytes())
         };
         write().map_err(|error| HostError::io(path.display(), error))
     }
