@@ -1,9 +1,9 @@
 //! `blixard-guest wait-cloud-init`: waits until cloud-init has finished this boot, and prints its result.
 
 use blixard_guest::cloud_init::RUNNING_LINE;
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use inotify::{Inotify, WatchMask};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub(super) fn run() -> ExitCode {
 }
 
 fn wait_for_result(directory: &Path, output: &mut impl Write) -> io::Result<Vec<u8>> {
-    let mut changes = File::from(inotify::init(CreateFlags::CLOEXEC)?);
-    inotify::add_watch(&changes, directory, WatchFlags::CREATE | WatchFlags::MOVED_TO)?;
+    let mut changes = Inotify::init()?;
+    changes.watches().add(directory, WatchMask::CREATE | WatchMask::MOVED_TO)?;
     let mut announcement = RUNNING_LINE;
     loop {
         match std::fs::read(directory.join(RESULT_FILE)) {
@@ -42,7 +42,7 @@ fn wait_for_result(directory: &Path, output: &mut impl Write) -> io::Result<Vec<
         }
         output.write_all(std::mem::take(&mut announcement))?;
         output.flush()?;
-        let _event_bytes = changes.read(&mut [0; 4096])?;
+        changes.read_events_blocking(&mut [0; 4096])?;
     }
 }
 
@@ -79,6 +79,7 @@ async fn wait_for_systemd() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Read;
 
     #[test]
     fn warnings_outlast_only_an_interrupted_boot() {

@@ -1,15 +1,11 @@
 //! inotify watches on the directories that the guest has listed.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ffi::OsStr;
 use std::fs::File;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
 
+use inotify::{EventMask, Inotify, WatchMask};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FsWord;
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 use super::descriptor::path_of;
 use super::scope::{FUSE, NINEP};
@@ -26,7 +22,7 @@ const NETWORK_FILE_SYSTEMS: [FsWord; 5] = [rustix::fs::NFS_SUPER_MAGIC, CEPH, SM
 
 pub(super) struct Watches {
     /// None if the user has no instance left.
-    pub(super) inotify: Option<OwnedFd>,
+    pub(super) inotify: Option<Inotify>,
     directories: HashMap<i32, FileId>,
     limit: usize,
 }
@@ -45,7 +41,7 @@ impl Watches {
     pub(super) fn new(limit: Option<usize>) -> Watches {
         let allowed = std::fs::read_to_string("/proc/sys/fs/inotify/max_user_watches").unwrap_or_default();
         Watches {
-            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok(),
+            inotify: Inotify::init().ok(),
             directories: HashMap::new(),
             limit: limit.unwrap_or(allowed.trim().parse().unwrap_or(8_192) / 2),
         }
@@ -57,41 +53,40 @@ impl Watches {
         if self.directories.len() >= self.limit {
             return false;
         }
-        let reads = WatchFlags::ACCESS | WatchFlags::OPEN | WatchFlags::CLOSE_NOWRITE;
-        let changes = (WatchFlags::ALL_EVENTS - reads) | WatchFlags::EXCL_UNLINK;
-        let Ok(watch) = inotify::add_watch(inotify, path_of(dir), changes) else { return false };
-        self.directories.insert(watch, id);
+        let reads = WatchMask::ACCESS | WatchMask::OPEN | WatchMask::CLOSE_NOWRITE;
+        let changes = (WatchMask::ALL_EVENTS - reads) | WatchMask::EXCL_UNLINK;
+        let Ok(watch) = inotify.watches().add(path_of(dir), changes) else { return false };
+        self.directories.insert(watch.get_watch_descriptor_id(), id);
         rustix::fs::fstatfs(dir).is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
     }
 
     /// Waits only for the second half of a rename.
     pub(super) fn take_events(&mut self) -> Events {
         let mut events = Events::default();
-        let Some(inotify) = &self.inotify else { return events };
-        let mut buffer = [MaybeUninit::uninit(); 16 << 10];
-        let mut reader = inotify::Reader::new(inotify, &mut buffer);
-        let mut is_renaming = false;
-        let mut has_waited = false;
-        for count in 0.. {
-            if count >= EVENTS_MAX && reader.is_buffer_empty() {
-                break;
-            }
-            if is_renaming && reader.is_buffer_empty() && !has_waited {
+        let Some(inotify) = &mut self.inotify else { return events };
+        let mut buffer = [0; 16 << 10];
+        let (mut count, mut is_renaming, mut has_waited) = (0, false, false);
+        while count < EVENTS_MAX {
+            if is_renaming && !has_waited {
                 has_waited = true;
                 let _interrupted = poll(&mut [PollFd::new(inotify, PollFlags::IN)], Some(&RENAME_WAIT));
             }
-            let Ok(event) = reader.next() else { break };
-            is_renaming = event.events().contains(ReadFlags::MOVED_FROM);
-            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                events.overflowed = self.directories.values().copied().collect();
-            } else if event.events().contains(ReadFlags::IGNORED) {
-                events.deleted.extend(self.directories.remove(&event.wd()));
-            } else if let Some(&dir) = self.directories.get(&event.wd()) {
-                let name = OsStr::from_bytes(event.file_name().unwrap_or_default().to_bytes()).to_owned();
-                let cause = events.places.entry(Place { dir, name }).or_insert(Cause::Host);
-                // A file may have been written under the name that it had before.
-                if event.events().intersects(ReadFlags::MODIFY | ReadFlags::CREATE | ReadFlags::MOVED_TO) {
-                    *cause = Cause::HostWrite;
+            let Ok(batch) = inotify.read_events(&mut buffer) else { break };
+            for event in batch {
+                count += 1;
+                is_renaming = event.mask.contains(EventMask::MOVED_FROM);
+                let watch = event.wd.get_watch_descriptor_id();
+                if event.mask.contains(EventMask::Q_OVERFLOW) {
+                    events.overflowed = self.directories.values().copied().collect();
+                } else if event.mask.contains(EventMask::IGNORED) {
+                    events.deleted.extend(self.directories.remove(&watch));
+                } else if let Some(&dir) = self.directories.get(&watch) {
+                    let name = event.name.unwrap_or_default().to_owned();
+                    let cause = events.places.entry(Place { dir, name }).or_insert(Cause::Host);
+                    // A file may have been written under the name that it had before.
+                    if event.mask.intersects(EventMask::MODIFY | EventMask::CREATE | EventMask::MOVED_TO) {
+                        *cause = Cause::HostWrite;
+                    }
                 }
             }
         }

@@ -4,19 +4,24 @@
 //! directory, which is detected by polling /proc/self/mountinfo (proc(5)).
 
 use blixard_util::mountinfo;
+use futures::StreamExt;
+use futures::stream::ReadyChunks;
+use inotify::{EventStream, Inotify, WatchMask, Watches};
 use parking_lot::Mutex;
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+/// The most events that count as one change.
+const EVENTS_MAX: usize = 4_096;
+
 /// A watch on the images directory and its subdirectories.
 #[derive(Debug)]
 pub(super) struct ImagesWatch {
-    events: AsyncFd<OwnedFd>,
+    watches: Watches,
+    events: tokio::sync::Mutex<ReadyChunks<EventStream<Vec<u8>>>>,
     mounts: AsyncFd<OwnedFd>,
     /// The watched directory, and the ID of the mount that it was on.
     watched: Mutex<(PathBuf, Option<String>)>,
@@ -33,28 +38,29 @@ fn mounts() -> io::Result<String> {
 
 impl ImagesWatch {
     pub(super) fn new() -> io::Result<ImagesWatch> {
-        let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+        let events = Inotify::init()?.into_event_stream(vec![0; 4_096])?;
         let mounts = std::fs::File::open("/proc/self/mountinfo")?.into();
-        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; these do")]
-        let (events, mounts) = (AsyncFd::new(events)?, AsyncFd::with_interest(mounts, Interest::PRIORITY)?);
-        Ok(ImagesWatch { events, mounts, watched: Mutex::default() })
+        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; this one does")]
+        let mounts = AsyncFd::with_interest(mounts, Interest::PRIORITY)?;
+        let watches = events.watches();
+        Ok(ImagesWatch { watches, events: events.ready_chunks(EVENTS_MAX).into(), mounts, watched: Mutex::default() })
     }
 
     /// Watches the directory and its subdirectories. Existing watches stay in place.
     pub(super) fn add_watches(&self, images: &Path) -> io::Result<()> {
-        let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MODIFY;
-        let self_changes = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
+        let changes = WatchMask::CREATE | WatchMask::DELETE | WatchMask::MOVE | WatchMask::MODIFY;
+        let self_changes = WatchMask::MOVE_SELF | WatchMask::DELETE_SELF;
         let dir = images.canonicalize()?;
         let mount = mount_of(&dir, &mounts()?);
         *self.watched.lock() = (dir, mount);
-        inotify::add_watch(self.events.get_ref(), images, changes | self_changes | WatchFlags::ONLYDIR)?;
+        self.watches.clone().add(images, changes | self_changes | WatchMask::ONLYDIR)?;
         // Hidden directories are not images yet.
         let is_image = |entry: &std::fs::DirEntry| !entry.file_name().as_encoded_bytes().starts_with(b".");
         for entry in std::fs::read_dir(images)?.flatten().filter(is_image) {
-            match inotify::add_watch(self.events.get_ref(), entry.path(), changes | WatchFlags::ONLYDIR) {
-                // Not a directory, or already removed.
-                Ok(_) | Err(Errno::NOTDIR | Errno::NOENT) => {}
-                Err(error) => return Err(error.into()),
+            match self.watches.clone().add(entry.path(), changes | WatchMask::ONLYDIR) {
+                Ok(_) => {}
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotADirectory | io::ErrorKind::NotFound) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
@@ -80,16 +86,8 @@ impl ImagesWatch {
     }
 
     async fn changed(&self) -> io::Result<()> {
-        let mut buffer = vec![0; 1 << 16];
-        loop {
-            let mut ready = self.events.readable().await?;
-            match rustix::io::read(self.events.get_ref(), &mut buffer) {
-                Ok(_) => return Ok(()),
-                Err(Errno::WOULDBLOCK) => ready.clear_ready(),
-                Err(Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        let events = self.events.lock().await.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+        events.into_iter().try_for_each(|event| event.map(drop))
     }
 }
 

@@ -2,18 +2,15 @@
 //! user.
 
 use blixard_util::task::{LinkedTask, TaskKind};
-use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
-use rustix::io::Errno;
+use futures::StreamExt;
+use inotify::{EventMask, EventOwned, EventStream, Inotify, WatchMask, Watches};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
 static FILE_WATCH: TaskKind = TaskKind::new("file-watch");
@@ -42,7 +39,7 @@ struct InotifyTask {
 
 #[derive(Debug)]
 struct InotifyWatches {
-    events: AsyncFd<OwnedFd>,
+    watches: Watches,
     /// Keyed by watch descriptor. An entry is removed when its file is deleted.
     watched: Mutex<BTreeMap<i32, watch::Sender<()>>>,
 }
@@ -51,15 +48,15 @@ impl FileWatcher {
     /// Starts watching a file.
     pub(super) fn watch_file(&self, path: &Path) -> io::Result<WatchedFile> {
         // The VM's user owns the directory and could replace the file with a symbolic link.
-        self.watch(path, WatchFlags::MODIFY | WatchFlags::DONT_FOLLOW)
+        self.watch(path, WatchMask::MODIFY | WatchMask::DONT_FOLLOW)
     }
 
     /// Starts watching for entries that are added or get other permissions.
     pub(super) fn watch_directory(&self, path: &Path) -> io::Result<WatchedFile> {
-        self.watch(path, WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::ATTRIB)
+        self.watch(path, WatchMask::CREATE | WatchMask::MOVED_TO | WatchMask::ATTRIB)
     }
 
-    fn watch(&self, path: &Path, flags: WatchFlags) -> io::Result<WatchedFile> {
+    fn watch(&self, path: &Path, flags: WatchMask) -> io::Result<WatchedFile> {
         let inotify_task = match &mut *self.0.lock() {
             Some(inotify_task) if inotify_task.task.failure().is_none() => inotify_task.clone(),
             slot => slot.insert(Arc::new(InotifyTask::new()?)).clone(),
@@ -82,12 +79,11 @@ impl WatchedFile {
 
 impl InotifyTask {
     fn new() -> io::Result<InotifyTask> {
-        let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; this one does")]
-        let files = Arc::new(InotifyWatches { events: AsyncFd::new(events)?, watched: Mutex::default() });
+        let events = Inotify::init()?.into_event_stream(vec![0; 4_096])?;
+        let files = Arc::new(InotifyWatches { watches: events.watches(), watched: Mutex::default() });
         let task_files = files.clone();
         let task = FILE_WATCH.link(async move {
-            let Err(error) = task_files.dispatch_forever().await;
+            let Err(error) = task_files.dispatch_forever(events).await;
             Err(format!("cannot watch the output files of VMs: {error}"))
         });
         Ok(InotifyTask { files, task })
@@ -95,43 +91,31 @@ impl InotifyTask {
 }
 
 impl InotifyWatches {
-    fn watched(&self) -> MutexGuard<'_, BTreeMap<i32, watch::Sender<()>>> {
-        self.watched.lock()
+    fn add(&self, path: &Path, flags: WatchMask) -> io::Result<watch::Receiver<()>> {
+        let mut watched = self.watched.lock();
+        let descriptor = self.watches.clone().add(path, flags)?;
+        Ok(watched.entry(descriptor.get_watch_descriptor_id()).or_default().subscribe())
     }
 
-    fn add(&self, path: &Path, flags: WatchFlags) -> io::Result<watch::Receiver<()>> {
-        let mut watched = self.watched();
-        let descriptor = inotify::add_watch(&self.events, path, flags)?;
-        Ok(watched.entry(descriptor).or_default().subscribe())
-    }
-
-    async fn dispatch_forever(&self) -> io::Result<Infallible> {
+    async fn dispatch_forever(&self, events: EventStream<Vec<u8>>) -> io::Result<Infallible> {
+        let mut batches = events.ready_chunks(EVENTS_MAX);
         loop {
-            let mut ready = self.events.readable().await?;
-            match self.dispatch() {
-                Ok(()) | Err(Errno::INTR) => {}
-                Err(Errno::WOULDBLOCK) => ready.clear_ready(),
-                Err(error) => return Err(error.into()),
+            for event in batches.next().await.ok_or(io::ErrorKind::UnexpectedEof)? {
+                self.wake_watchers(&event?);
             }
             tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 
-    /// Reads pending inotify events and wakes their watchers.
-    fn dispatch(&self) -> Result<(), Errno> {
-        let mut buffer = [MaybeUninit::uninit(); 4_096];
-        let (mut reader, mut watched) = (Reader::new(&self.events, &mut buffer), self.watched());
-        for _ in 0..EVENTS_MAX {
-            let event = reader.next()?;
-            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                watched.values().for_each(|file| file.send_replace(()));
-            } else if event.events().contains(ReadFlags::IGNORED) {
-                watched.remove(&event.wd());
-            } else if let Some(file) = watched.get(&event.wd()) {
-                file.send_replace(());
-            }
+    fn wake_watchers(&self, event: &EventOwned) {
+        let (mut watched, descriptor) = (self.watched.lock(), event.wd.get_watch_descriptor_id());
+        if event.mask.contains(EventMask::Q_OVERFLOW) {
+            watched.values().for_each(|file| file.send_replace(()));
+        } else if event.mask.contains(EventMask::IGNORED) {
+            watched.remove(&descriptor);
+        } else if let Some(file) = watched.get(&descriptor) {
+            file.send_replace(());
         }
-        Ok(())
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn listen(socket: &str) -> io::Result<UnixListener> {
 
 /// The agent and the supervisor start together.
 async fn connect(socket: &str) -> io::Result<Mutex<UnixStream>> {
-    let new_files = DirectoryEvents::watch(&[PRIVATE_DIR])?;
+    let mut new_files = DirectoryEvents::watch(&[PRIVATE_DIR])?;
     loop {
         match UnixStream::connect(socket).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => new_files.next().await,

@@ -188,7 +188,7 @@ impl Reporter {
 }
 
 async fn first_file(dirs: &[&String]) -> io::Result<()> {
-    let new_files = DirectoryEvents::watch(dirs)?;
+    let mut new_files = DirectoryEvents::watch(dirs)?;
     while !dirs.iter().any(has_files) {
         new_files.next().await;
     }

@@ -58,7 +58,7 @@ impl UnmountedData {
     pub(super) async fn changed(&mut self) {
         let known = self.dirs.clone();
         while self.dirs == known {
-            if let Some(events) = self.events.take()
+            if let Some(mut events) = self.events.take()
                 && timeout(PAUSE_MAX, events.next()).await.is_err()
             {
                 self.pause = PAUSE_MIN;

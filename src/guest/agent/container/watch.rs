@@ -3,20 +3,22 @@
 use std::io;
 use std::path::Path;
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use futures::StreamExt;
+use inotify::{EventStream, Inotify, WatchMask};
 use rustix::net::netlink::{KOBJECT_UEVENT, SocketAddrNetlink};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::unix::pipe::Receiver;
 
 /// The multicast group of the kernel's own uevents.
 const KERNEL_GROUP: u32 = 1;
+/// The most events that count as one change.
+const EVENTS_MAX: usize = 128;
 
-pub(crate) struct DirectoryEvents(Receiver);
+pub(crate) struct DirectoryEvents(EventStream<Vec<u8>>);
 
 impl DirectoryEvents {
     pub(super) fn new() -> io::Result<DirectoryEvents> {
-        let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        Receiver::from_owned_fd_unchecked(events).map(DirectoryEvents)
+        Inotify::init()?.into_event_stream(vec![0; 4096]).map(DirectoryEvents)
     }
 
     pub(crate) fn watch(dirs: &[impl AsRef<Path>]) -> io::Result<DirectoryEvents> {
@@ -28,12 +30,12 @@ impl DirectoryEvents {
     }
 
     pub(super) fn add(&self, dir: &Path) -> io::Result<()> {
-        inotify::add_watch(&self.0, dir, WatchFlags::CREATE | WatchFlags::MOVE | WatchFlags::DELETE)?;
+        self.0.watches().add(dir, WatchMask::CREATE | WatchMask::MOVE | WatchMask::DELETE)?;
         Ok(())
     }
 
-    pub(crate) async fn next(&self) {
-        next_event(&self.0, |_| true).await;
+    pub(crate) async fn next(&mut self) {
+        self.0.by_ref().ready_chunks(EVENTS_MAX).next().await;
     }
 }
 
@@ -48,18 +50,15 @@ impl DeviceEvents {
     }
 
     pub(super) async fn next_of_disk(&self) {
-        next_event(&self.0, |event| event.split(|byte| *byte == 0).any(|field| field == b"SUBSYSTEM=block")).await;
-    }
-}
-
-async fn next_event(events: &Receiver, is_wanted: fn(&[u8]) -> bool) {
-    let mut buffer = [0; 4096];
-    while events.readable().await.is_ok() {
-        match events.try_read(&mut buffer) {
-            Ok(length) if !is_wanted(buffer.get(..length).unwrap_or_default()) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            // The only other error is an overflow, in which a wanted event may have been lost.
-            Ok(_) | Err(_) => return,
+        let is_of_disk = |event: &[u8]| event.split(|byte| *byte == 0).any(|field| field == b"SUBSYSTEM=block");
+        let mut buffer = [0; 4096];
+        while self.0.readable().await.is_ok() {
+            match self.0.try_read(&mut buffer) {
+                Ok(length) if !is_of_disk(buffer.get(..length).unwrap_or_default()) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // The only other error is an overflow, in which a wanted event may have been lost.
+                Ok(_) | Err(_) => return,
+            }
         }
     }
 }

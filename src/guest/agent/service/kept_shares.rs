@@ -87,7 +87,7 @@ pub(crate) fn is_recorded(point: &Path) -> bool {
 
 pub(crate) async fn wait_for(point: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(DIRECTORY)?;
-    let events = DirectoryEvents::watch(&[records(), DIRECTORY.into()])?;
+    let mut events = DirectoryEvents::watch(&[records(), DIRECTORY.into()])?;
     while missing().iter().any(|missing| missing == point) {
         events.next().await;
     }
