@@ -44,7 +44,7 @@ pub fn asks_for_preview(text: &[u8]) -> bool {
 }
 
 fn has_attribute(text: &[u8], key: &str, value: &str) -> bool {
-    let lossy = String::from_utf8_lossy(text);
+    let lossy = blixard_text::decode(text).unwrap_or_else(|_| String::from_utf8_lossy(text));
     // Most writes need not be parsed twice.
     if !lossy.contains(key) {
         return false;

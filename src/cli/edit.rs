@@ -96,7 +96,7 @@ impl Edit {
         let draft = SpecFile::at(path);
         // The user has the working directory in mind, not that of the temporary file.
         let text = draft.read_with_files_in(Path::new(""))?;
-        if text == original.as_bytes() || text.trim_ascii().is_empty() {
+        if text == original || text.trim_ascii().is_empty() {
             print_error("nothing was changed");
             return Ok(());
         }
@@ -152,9 +152,9 @@ async fn check_unchanged(client: &Cluster, object: &Exported) -> Result<(), Fail
 }
 
 /// With another name, `apply` would create a second object.
-fn check_still_describes(text: &[u8], object: &Exported) -> Result<(), EditError> {
+fn check_still_describes(text: &str, object: &Exported) -> Result<(), EditError> {
     // The node reports a malformed file, with the line.
-    let Ok(lines) = attrs::utf8(text).and_then(continuation::parse) else { return Ok(()) };
+    let Ok(lines) = continuation::parse(text) else { return Ok(()) };
     for line in lines {
         let has_kind = line.attrs.first().is_some_and(|first| first.key == object.kind);
         let has_name = line.attrs.iter().any(|attr| attr.key == "name" && attr.value.as_ref() == Some(&object.name));

@@ -3,7 +3,7 @@
 use blixard_client::Cluster;
 use blixard_command::failure::Failure;
 use blixard_command::upload;
-use blixard_text::attrs::{self, quote};
+use blixard_text::attrs::quote;
 use blixard_text::{Attr, Code, continuation, guest_file, size};
 use std::fs::File;
 use std::io::{self, Read};
@@ -28,9 +28,9 @@ pub(crate) async fn in_words(client: &Cluster, words: &[String]) -> Result<Vec<S
 
 /// Puts the contents into the VMs of a spec file, whose paths start in `dir`. The node uploads the large ones, and
 /// reports a malformed line.
-pub(crate) fn in_spec(text: &[u8], dir: &Path) -> Result<Vec<u8>, Failure> {
-    let objects = attrs::utf8(text).ok().and_then(|text| continuation::parse(text).ok()).unwrap_or_default();
-    let mut lines = Vec::from_iter(text.split(|byte| *byte == b'\n').map(<[u8]>::to_vec));
+pub(crate) fn in_spec(text: &str, dir: &Path) -> Result<String, Failure> {
+    let objects = continuation::parse(text).unwrap_or_default();
+    let mut lines = Vec::from_iter(text.split('\n').map(str::to_owned));
     for (index, object) in objects.iter().enumerate() {
         let is_vm = object.attrs.first().is_some_and(|kind| kind.key == "vm");
         if !is_vm || !object.attrs.iter().any(names_file) {
@@ -38,12 +38,12 @@ pub(crate) fn in_spec(text: &[u8], dir: &Path) -> Result<Vec<u8>, Failure> {
         }
         // The whole object goes on its first line. Its other lines become blank, so that later ones keep their numbers.
         let end = objects.get(index + 1).map_or(lines.len(), |next| next.number - 1);
-        let mut printed = with_contents(&object.attrs, dir)?.into_bytes();
+        let mut printed = with_contents(&object.attrs, dir)?;
         for line in lines.iter_mut().take(end).skip(object.number - 1) {
             *line = std::mem::take(&mut printed);
         }
     }
-    Ok(lines.join(&b'\n'))
+    Ok(lines.join("\n"))
 }
 
 fn with_contents(words: &[Attr], dir: &Path) -> Result<String, Failure> {
@@ -144,7 +144,7 @@ mod tests {
         let kept = "# vm file=x:/y\nvm name=a note='file=x:/y' file=/y:=text\r\nhook file=x:/y\n";
         let text = format!("{kept}vm name=b \\\nnote=x\n  file='./a b:/etc/c:ro' cmd='it''s' # comment\r\nvm name=c\n");
         let expected = format!("{kept}vm name=b note=x file='/etc/c:base64=aGk=' cmd='it''s'\n\n\nvm name=c\n");
-        assert_eq!(String::from_utf8(in_spec(text.as_bytes(), dir.path()).unwrap()).unwrap(), expected);
+        assert_eq!(in_spec(&text, dir.path()).unwrap(), expected);
     }
 
     #[test]

@@ -38,9 +38,9 @@ fn prepare(bytes: &[u8], closes_input: bool) -> Result<String, Failure> {
     if bytes.len() > TEXT_BYTES_MAX {
         return Err(Failure::TransactionTooLong(TEXT_BYTES_MAX));
     }
-    let input = attrs::utf8(bytes).map_err(|refusal| Failure::Input(io::Error::other(refusal.message)))?;
+    let input = blixard_text::decode(bytes).map_err(|error| Failure::Input(error.into()))?;
     let mut text = String::new();
-    for line in input.strip_suffix('\n').unwrap_or(input).split('\n') {
+    for line in input.strip_suffix('\n').unwrap_or(&input).split('\n') {
         // At the start of the line, because it may end with a comment.
         let prefix = if closes_input && lacks_input(line) { "in=none " } else { "" };
         text.extend([prefix, line, "\n"]);

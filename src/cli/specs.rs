@@ -112,25 +112,23 @@ impl SpecFile {
         Ok(if report.lines().all(|line| line.starts_with('#')) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    pub(super) fn read(&self) -> Result<Vec<u8>, Failure> {
+    pub(super) fn read(&self) -> Result<String, Failure> {
         self.read_with_files_in(self.path().parent().unwrap_or(Path::new("")))
     }
 
     /// A relative path in a `file=` starts at `directory`.
-    pub(super) fn read_with_files_in(&self, directory: &Path) -> Result<Vec<u8>, Failure> {
+    pub(super) fn read_with_files_in(&self, directory: &Path) -> Result<String, Failure> {
         let read = || {
             let source: Box<dyn Read> = if self.path() == Path::new("-") {
                 Box::new(io::stdin())
             } else {
                 Box::new(std::fs::File::open(self.path())?)
             };
-            let mut text = Vec::new();
-            source.take(INPUT_BYTES_MAX).read_to_end(&mut text)?;
+            let mut bytes = Vec::new();
+            source.take(INPUT_BYTES_MAX).read_to_end(&mut bytes)?;
+            let text = blixard_text::decode(&bytes)?.into_owned();
             // At the end of a write, the node would carry it out.
-            match text
-                .split(|byte| *byte == b'\n')
-                .position(|line| line.starts_with(b"apply") || line.starts_with(b"diff"))
-            {
+            match text.lines().position(|line| line.starts_with("apply") || line.starts_with("diff")) {
                 Some(index) => {
                     Err(io::Error::other(format!("line {}: invalid kind; leave out 'apply' and 'diff'", index + 1)))
                 }
@@ -142,9 +140,9 @@ impl SpecFile {
     }
 
     /// Returns the node's report. `verb` may have attributes.
-    pub(super) async fn send(&self, file: &ClientFile, text: &[u8], verb: &str) -> Result<String, Failure> {
+    pub(super) async fn send(&self, file: &ClientFile, text: &str, verb: &str) -> Result<String, Failure> {
         let last = format!("\n{verb} prune={}\n", yes_no::print(self.prune));
-        for chunk in text.chunks(file.write_max()).chain([last.as_bytes()]) {
+        for chunk in text.as_bytes().chunks(file.write_max()).chain([last.as_bytes()]) {
             file.write_with_timeout(Some(TIMEOUT), 0, chunk).await.map_err(at(&self.path().to_string_lossy()))?;
         }
         Ok(String::from_utf8_lossy(&file.read_all().await.map_err(at(PATH))?).into_owned())

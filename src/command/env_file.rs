@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use crate::output::warn;
-use blixard_text::{attrs, env_file};
+use blixard_text::env_file;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ fn read(path: &Path) -> Result<BTreeMap<String, String>, Failure> {
         if bytes.len() > FILE_BYTES_MAX {
             return Err(io::Error::other(format!("the file is too long: the limit is {FILE_BYTES_MAX} bytes")));
         }
-        let text = attrs::utf8(&bytes).map_err(io::Error::other)?;
-        env_file::parse(text, |name| std::env::var(name).ok()).map_err(io::Error::other)
+        let text = blixard_text::decode(&bytes)?;
+        env_file::parse(&text, |name| std::env::var(name).ok()).map_err(io::Error::other)
     };
     let file = read().map_err(|error| Failure::LocalFile { path: path.to_owned(), error })?;
     for warning in file.warnings() {

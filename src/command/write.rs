@@ -38,8 +38,8 @@ impl Write {
         let (directory, file) = path.rsplit_once('/').unwrap_or(("", path));
         let is_kind = kind::KINDS.iter().any(|kind| kind.directory == directory.trim_matches('/'));
         match file {
-            "ctl" | "call" => Some(Write::verb(directory, str::from_utf8(data).ok()?)),
-            "new" if is_kind => Some(Write::creation(directory, str::from_utf8(data).ok()?)),
+            "ctl" | "call" => Some(Write::verb(directory, &blixard_text::decode(data).ok()?)),
+            "new" if is_kind => Some(Write::creation(directory, &blixard_text::decode(data).ok()?)),
             _ => None,
         }
     }

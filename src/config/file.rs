@@ -4,7 +4,7 @@ use super::Setting;
 use super::error::{ConfigError, ConfigSource};
 use super::key::{ConfigKey, KEYS, ValueKind, nearest_key};
 use super::value::RawValue;
-use blixard_text::{attrs, typography};
+use blixard_text::{NotText, attrs, decode, typography};
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -54,13 +54,11 @@ fn read_open(
         errors_out.push(unreadable(path, named_by, &format!("it is larger than {FILE_BYTES_MAX} bytes")));
         return Vec::new();
     }
-    match std::str::from_utf8(&bytes) {
-        Ok(text) => parse(path, attrs::without_bom(text), errors_out),
-        Err(error) => {
-            let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
-            let source_file = SourceFile { path, text: &String::from_utf8_lossy(valid) };
-            let message = format!("invalid text: {}", attrs::not_utf8_reason(&bytes));
-            errors_out.push(source_file.error_at(error.valid_up_to(), "", message));
+    match decode(&bytes) {
+        Ok(text) => parse(path, &text, errors_out),
+        Err(NotText { line, column, encoding }) => {
+            let source = ConfigSource::File { path: path.to_owned(), line, column };
+            errors_out.push(ConfigError::new(source, "", format!("invalid text: it is not {encoding}")));
             Vec::new()
         }
     }

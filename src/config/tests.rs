@@ -378,7 +378,8 @@ fn binary_and_oversized_files_are_rejected() {
 fn files_saved_on_windows_are_accepted() {
     assert_eq!(load_file("\u{feff}[limits]\r\ncpus = 3\r\n".as_bytes()).unwrap().limits.cpus, Some(3));
     assert!(only_error_in("\u{feff}data = ''").starts_with("b.toml:1:8: "));
-    assert!(load_file(b"\xff\xfea\0").unwrap_err()[0].ends_with("UTF-16; save it as UTF-8"));
+    let utf16: Vec<u8> = "\u{feff}[limits]\r\ncpus = 3\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(load_file(&utf16).unwrap().limits.cpus, Some(3));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::transport::{Transport, send};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use blixard_config::{OidcConfig, TokenAuthMethod};
-use blixard_text::attrs::without_bom;
+use blixard_text::decode;
 use openidconnect::core::{CoreClientAuthMethod, CoreProviderMetadata};
 use openidconnect::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use openidconnect::http::{Request, StatusCode};
@@ -43,8 +43,9 @@ impl<'a> Provider<'a> {
         let metadata = metadata.map_err(failed(OidcError::Discovery))?;
         let mut client_secret = None;
         if let Some(path) = &config.client_secret_file {
-            let text = tokio::fs::read_to_string(path).await.map_err(OidcError::Secret)?;
-            client_secret = Some(without_bom(&text).trim().to_owned());
+            let bytes = tokio::fs::read(path).await.map_err(OidcError::Secret)?;
+            let text = decode(&bytes).map_err(|error| OidcError::Secret(error.into()))?;
+            client_secret = Some(text.trim().to_owned());
         }
         Ok(Provider { config, metadata, client_secret })
     }

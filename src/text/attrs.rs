@@ -4,7 +4,7 @@
 //! backslash, and the quote itself is `''` or `\"`. Double quotes take all escapes of a JSON string. A word without
 //! `=` is a verb or a flag. `!attr=value` marks a secret.
 
-use super::{Code, Refusal};
+use super::{BYTE_ORDER_MARK, Code, Refusal, decode};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ pub enum Escapes {
 /// Parses all lines, skipping blank lines and comments.
 ///
 /// # Errors
-/// EMSGSIZE beyond [`TEXT_BYTES_MAX`]. EINVAL, with line and column, for invalid UTF-8, a control character other than
+/// EMSGSIZE beyond [`TEXT_BYTES_MAX`]. EINVAL, with line and column, for malformed text, a control character other than
 /// tab, an unclosed quote, a repeated attribute or an empty word.
 pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     if text.len() > TEXT_BYTES_MAX {
@@ -71,13 +71,13 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
 
 /// Like [`parse_lines`], for a whole text of any length.
 pub fn parse_document(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
-    let text = utf8(text)?;
+    let text = decode(text)?;
     let mut lines = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
         let number = index + 1;
         let line = line.strip_suffix('\r').unwrap_or(line);
         // Concatenated files have a byte order mark on later lines too.
-        let line = without_quoted_crlf(without_bom(line));
+        let line = without_quoted_crlf(line.trim_start_matches(BYTE_ORDER_MARK));
         let attrs = check_controls(&line).and_then(|()| parse_line(&line));
         let attrs = attrs.map_err(|r| Refusal::new(r.code, format!("line {number}, {}", r.message)))?;
         if !attrs.is_empty() {
@@ -85,11 +85,6 @@ pub fn parse_document(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
         }
     }
     Ok(lines)
-}
-
-/// Removes the byte order mark that some editors put at the start of a UTF-8 file.
-pub fn without_bom(text: &str) -> &str {
-    text.strip_prefix('\u{feff}').unwrap_or(text)
 }
 
 /// Removes the carriage returns that `cmd="$(cat FILE)"` takes from a file with CRLF line endings: before each `\n`,
@@ -130,26 +125,6 @@ fn check_controls(line: &str) -> Result<(), Refusal> {
 
 fn control_at(column: usize, control: char) -> Refusal {
     invalid_at(column, &format!("invalid text: it has the control character {}", control.escape_unicode()))
-}
-
-/// Decodes UTF-8, without a byte order mark. Fails with EINVAL and the line and column of the first invalid byte.
-pub fn utf8(text: &[u8]) -> Result<&str, Refusal> {
-    std::str::from_utf8(text).map(without_bom).map_err(|e| not_utf8(text, e.valid_up_to()))
-}
-
-fn not_utf8(text: &[u8], at: usize) -> Refusal {
-    let before = text.get(..at).unwrap_or_default();
-    let line = before.iter().filter(|b| **b == b'\n').count() + 1;
-    let column = String::from_utf8_lossy(before).rsplit('\n').next().map_or(0, |line| line.chars().count()) + 1;
-    Refusal::invalid(format!("line {line}, column {column}: invalid text: {}", not_utf8_reason(text)))
-}
-
-/// Describes text that is not UTF-8. UTF-16 is named, because Windows PowerShell writes it by default.
-pub fn not_utf8_reason(text: &[u8]) -> &'static str {
-    match text {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is not UTF-8 but UTF-16; save it as UTF-8",
-        _ => "it is not UTF-8",
-    }
 }
 
 /// Parses one line, without its newline. A blank line or a comment has no words. Fails with EINVAL and the column.
@@ -490,7 +465,6 @@ mod tests {
         let lines = parse_lines(text.as_bytes()).unwrap();
         assert_eq!(lines[0].attrs[0].key, "cmd");
         assert_eq!(lines[0].attrs[0].value.as_deref(), Some("cd /\necho 'a'\nls"));
-        assert!(parse_lines(b"\xff\xfea\0").unwrap_err().message.contains("UTF-16; save it as UTF-8"));
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub fn parse(text: &str, environment: fn(&str) -> Option<String>) -> Result<EnvF
     let mut lines = split_lines(text).into_iter();
     while let Some(Line { text, end, number }) = lines.next() {
         // Each of two concatenated files may start with a byte order mark.
-        let line = text.trim_start_matches('\u{feff}').trim_start();
+        let line = text.trim_start_matches(crate::BYTE_ORDER_MARK).trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

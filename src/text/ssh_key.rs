@@ -2,8 +2,8 @@
 //!
 //! Messages never repeat key material, because it may be a private key.
 
+use super::BYTE_ORDER_MARK;
 use super::Refusal;
-use super::attrs::without_bom;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -39,7 +39,7 @@ const SETTINGS: &[&str] =
 /// # Errors
 /// EINVAL if there is no key, or if one fails [`check`].
 pub fn parse_file(text: &str) -> Result<Vec<String>, Refusal> {
-    let joined = without_bom(text).replace("\r\n", "\n");
+    let joined = text.trim_start_matches(BYTE_ORDER_MARK).replace("\r\n", "\n");
     let mut lines = joined.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let mut keys = Vec::new();
     while let Some(line) = lines.next() {

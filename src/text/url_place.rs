@@ -46,7 +46,7 @@ fn is_literal(text: &str, also_allowed: &str) -> bool {
 }
 
 /// Whether the character stands for itself in any part of a URL (RFC 3986).
-pub fn is_unreserved(c: char) -> bool {
+fn is_unreserved(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._~".contains(c)
 }
 

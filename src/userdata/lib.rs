@@ -11,7 +11,7 @@ mod template;
 mod yaml;
 
 use blixard_text::userdata::{BYTES_MAX, check_size};
-use blixard_text::{Refusal, attrs};
+use blixard_text::{Refusal, decode};
 use format::{Format, GZIP_MAGIC, gunzip};
 pub use parts::Advice;
 
@@ -19,8 +19,6 @@ pub use parts::Advice;
 pub const UNCHECKED: &str = "#unchecked";
 /// The longest input: the largest user data, after the line [`UNCHECKED`].
 pub const INPUT_BYTES_MAX: usize = BYTES_MAX + UNCHECKED.len() + "\r\n".len();
-
-const BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Accepted user data.
 #[derive(Debug, Default)]
@@ -30,19 +28,22 @@ pub struct Userdata {
     pub advice: Advice,
 }
 
-/// Checks complete user data. It is decompressed, and loses a BOM, leading blank space and CRLF line ends.
+/// Checks complete user data. It is decompressed and decoded, and loses leading blank space and CRLF line ends.
 ///
 /// # Errors
 /// EMSGSIZE above [`BYTES_MAX`]. EINVAL, with the line, if cloud-init would not read all of it.
 pub fn parse(input: &[u8]) -> Result<Userdata, Refusal> {
+    // `launch --unchecked` puts the line before a file that may be compressed or have an encoding of its own.
     let unchecked = after_unchecked_line(input);
     let input = unchecked.unwrap_or(input);
     check_size(input.len())?;
     let bytes = if input.starts_with(GZIP_MAGIC) { gunzip(input, BYTES_MAX + 1)? } else { input.to_vec() };
     check_size(bytes.len()).map_err(|error| Refusal::new(error.code, format!("{error} after decompression")))?;
-    let text = attrs::utf8(&bytes).map_err(|error| Refusal::invalid(format!("invalid userdata: {error}")))?;
-    if unchecked.is_some() {
-        return Ok(Userdata { text: text.to_owned(), ..Userdata::default() });
+    let text = decode(&bytes).map_err(|error| Refusal::invalid(format!("invalid userdata: {error}")))?;
+    check_size(text.len())?;
+    let verbatim = if unchecked.is_some() { Some(text.as_bytes()) } else { after_unchecked_line(text.as_bytes()) };
+    if let Some(verbatim) = verbatim {
+        return Ok(Userdata { text: String::from_utf8_lossy(verbatim).into_owned(), ..Userdata::default() });
     }
     let text = text.replace("\r\n", "\n");
     let trimmed = text.trim_start();
@@ -60,10 +61,12 @@ pub fn check_prefix(input: &[u8]) -> Result<(), Refusal> {
     if after_unchecked_line(input).is_some() || input.starts_with(GZIP_MAGIC) {
         return Ok(());
     }
-    let end = input.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-    let lines = input.get(..end).unwrap_or_default();
-    match parse(lines) {
-        Err(refusal) if is_beyond_repair(String::from_utf8_lossy(without_bom(lines)).trim_start()) => Err(refusal),
+    // The next write may complete the last character.
+    let mut ends = (0..char::MAX_LEN_UTF8).map(|cut| input.len().saturating_sub(cut));
+    let Some(text) = ends.find_map(|end| decode(input.split_at(end).0).ok()) else { return parse(input).map(drop) };
+    let Some((lines, _unfinished)) = text.rfind('\n').map(|end| text.split_at(end + 1)) else { return Ok(()) };
+    match parse(lines.as_bytes()) {
+        Err(refusal) if is_beyond_repair(lines.trim_start()) => Err(refusal),
         _ => Ok(()),
     }
 }
@@ -81,13 +84,8 @@ pub fn verbatim(text: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The text without a leading UTF-8 byte order mark.
-pub fn without_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(BOM).unwrap_or(bytes)
-}
-
 fn after_unchecked_line(input: &[u8]) -> Option<&[u8]> {
-    let rest = without_bom(input).strip_prefix(UNCHECKED.as_bytes())?;
+    let rest = input.strip_prefix(UNCHECKED.as_bytes())?;
     rest.strip_prefix(b"\n").or_else(|| rest.strip_prefix(b"\r\n"))
 }
 
@@ -124,12 +122,17 @@ mod tests {
         for text in VALID {
             assert_eq!(stored(text), *text);
             let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-            assert_eq!(stored(&windows), *text);
-            for end in 0..=windows.len() {
-                check_prefix(&windows.as_bytes()[..end]).unwrap_or_else(|e| panic!("{text:?} up to {end}: {e}"));
+            let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for saved in [windows.into_bytes(), utf16] {
+                assert_eq!(stored(&saved), *text);
+                for end in 0..=saved.len() {
+                    check_prefix(&saved[..end]).unwrap_or_else(|e| panic!("{text:?} up to {end}: {e}"));
+                }
             }
         }
         assert_eq!(stored(" \n"), "");
+        assert_eq!(stored("\u{feff}#unchecked\r\nx"), "x");
+        assert_eq!(stored(b"#unchecked\n\xff\xfex\0"), "x");
         assert_eq!(stored("\n#!/bin/sh\n"), "#!/bin/sh\n");
     }
 
@@ -164,6 +167,7 @@ mod tests {
     #[test]
     fn a_prefix_is_refused_when_nothing_can_correct_it() {
         check_prefix(b"packages:\n").unwrap_err();
+        check_prefix(b"#!/bin/sh\n# caf\xe9\ntrue\n").unwrap_err();
         check_prefix(b"#cloud-config\na: b: c\n").unwrap_err();
         check_prefix(b"#cloud-config\nruncmd:\n  - touch /ok\n\t\n").unwrap_err();
         let open_quote = b"#cloud-config\na: \"this string is continued by the next write\n";

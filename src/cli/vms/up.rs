@@ -44,7 +44,7 @@ pub struct Up {
 struct Deployment<'a> {
     client: &'a Cluster,
     spec: SpecFile,
-    text: Vec<u8>,
+    text: String,
     apply: ClientFile,
     /// Those of every last line.
     attributes: &'static str,

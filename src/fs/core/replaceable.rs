@@ -157,7 +157,7 @@ impl TextSink {
         if draft.is_held {
             return Ok(());
         }
-        let text = attrs::utf8(&draft.bytes).and_then(self.definition.normalize)?;
+        let text = (self.definition.normalize)(&blixard_text::decode(&draft.bytes)?)?;
         self.submit(text, draft.append).await?;
         draft.committed = Some(self.stored());
         if draft.append {

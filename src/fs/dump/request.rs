@@ -85,7 +85,7 @@ pub(super) enum CopySource {
 
 impl Request {
     pub(super) fn parse(data: &[u8]) -> Result<Request, Refusal> {
-        let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
+        let words = attrs::parse_line(blixard_text::decode(data)?.trim())?;
         attrs::check_no_duplicates(&words)?;
         let Some(kind) = KINDS.iter().copied().find(|kind| words.iter().any(|word| word.key == *kind)) else {
             return Err(Refusal::invalid(format!("invalid request: give one of {}=", KINDS.join("=, "))));

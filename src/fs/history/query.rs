@@ -12,7 +12,7 @@ use crate::core::table::RequestContext;
 use blixard_engine::storage::archive::{Archive, Query};
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::{AUTH_BY_NODE, Completion, Handle, OpenMode};
-use blixard_text::{Code, Refusal, attrs, sql};
+use blixard_text::{Code, Refusal, sql};
 use blixard_util::blocking;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -133,7 +133,7 @@ impl Execution {
         if !open.server.state().rules().has_archive() {
             return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
         }
-        let query = Query { sql: attrs::utf8(&self.sql)?.to_owned(), viewer: viewer.clone() };
+        let query = Query { sql: blixard_text::decode(&self.sql)?.into_owned(), viewer: viewer.clone() };
         if let Some(warning) = sql::warning(&query.sql) {
             open.record_unreturned(Refusal::invalid(format!("warning: {warning}")));
         }

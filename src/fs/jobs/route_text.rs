@@ -6,14 +6,15 @@
 
 use blixard_engine_state::route::RULE_BYTES_MAX;
 use blixard_engine_state::{JobSpec, Routes};
-use blixard_text::{Attr, Refusal, attrs, duration, size, typography};
+use blixard_text::{Attr, BYTE_ORDER_MARK, Refusal, attrs, duration, size, typography};
 
 /// Rewrites values to their canonical form where necessary. Fails with EINVAL, the line and the column.
 pub(super) fn normalize(text: &str) -> Result<String, Refusal> {
     let mut normalized = String::with_capacity(text.len());
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let with_line_number = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.message));
-        let line = attrs::without_bom(line);
+        // Concatenated files have a byte order mark on later lines too.
+        let line = line.trim_start_matches(BYTE_ORDER_MARK);
         let (rule, ending) = line.split_at(line.trim_end_matches(['\r', '\n']).len());
         normalized.push_str(&normalize_rule(rule).map_err(with_line_number)?);
         normalized.push_str(ending);

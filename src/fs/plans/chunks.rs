@@ -12,8 +12,8 @@ use blixard_engine::local::backup_job::{Action, PlanRequest};
 use blixard_engine::local::plan_query::Query;
 use blixard_engine_state::PlanId;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
 use blixard_text::chunk_request::{ChunkRequest, SEGMENT_BYTES};
-use blixard_text::{Refusal, attrs};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -72,7 +72,8 @@ pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 impl ChunksHandle {
     fn accept(&self, data: &[u8]) -> Result<(), Refusal> {
         let invalid = || Refusal::invalid("invalid request: expected versions, backup, disk or read, and one word");
-        let line = attrs::utf8(data)?.trim();
+        let text = blixard_text::decode(data)?;
+        let line = text.trim();
         let mut reading = self.reading.try_lock().map_err(|_| Refusal::busy("busy: a read is under way"))?;
         *reading = match line.split_once(' ').filter(|_| line.len() <= LINE_BYTES_MAX).ok_or_else(invalid)? {
             ("versions", name) => Reading::of(answer::later(ask(self.open.clone(), Action::Versions(name.to_owned())))),

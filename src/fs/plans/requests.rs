@@ -203,7 +203,7 @@ fn parse_cancel(words: &[Attr]) -> Result<u64, Refusal> {
 
 impl RequestHandle {
     fn accept(&self, data: &[u8]) -> Result<(), Refusal> {
-        let words = attrs::parse_line(attrs::utf8(data)?.trim())?;
+        let words = attrs::parse_line(blixard_text::decode(data)?.trim())?;
         let state = self.open.server.state();
         let plan = render::plan(&self.open.request(&state))?;
         let user = &self.open.caller.user;

@@ -104,7 +104,8 @@ impl SourceHandle {
         if !self.can_read {
             return Err(Refusal::invalid("invalid write: open it for reading too"));
         }
-        let line = attrs::utf8(data)?.trim();
+        let text = blixard_text::decode(data)?;
+        let line = text.trim();
         let mut reading = self.reading.try_lock().map_err(|_| Refusal::busy("busy: a read is under way"))?;
         if line == "why" {
             let reason = reading.failure.take().map(|failure| failure.message + "\n").unwrap_or_default();

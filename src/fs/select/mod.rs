@@ -94,7 +94,7 @@ fn parse(mut kinds: Vec<KindDoc>, request: &[u8]) -> Result<(KindDoc, Filter), R
     if request.len() > LINE_BYTES_MAX {
         return Err(Refusal::invalid(format!("invalid line: the limit is {LINE_BYTES_MAX} bytes")));
     }
-    let words = Vec::from_iter(attrs::parse_words(attrs::utf8(request)?.trim())?.into_iter().map(unquoted));
+    let words = Vec::from_iter(attrs::parse_words(blixard_text::decode(request)?.trim())?.into_iter().map(unquoted));
     let Some((directory, conditions)) = words.split_first() else {
         return Err(Refusal::invalid("invalid line: write a directory and conditions, such as: vms state=running"));
     };
@@ -118,7 +118,8 @@ fn unquoted(word: Attr) -> String {
 fn take_objects(unparsed: &mut Vec<u8>) -> Result<Vec<Value>, Refusal> {
     let Some(end) = unparsed.iter().rposition(|byte| *byte == b'\n') else { return Ok(Vec::new()) };
     let lines = Vec::from_iter(unparsed.drain(..=end));
-    let objects = attrs::utf8(&lines)?.trim_matches(['[', ']', ',', '\n']);
+    let text = blixard_text::decode(&lines)?;
+    let objects = text.trim_matches(['[', ']', ',', '\n']);
     serde_json::from_str(&format!("[{objects}]")).map_err(|error| Refusal::fault(error.to_string()))
 }
 

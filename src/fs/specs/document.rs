@@ -49,11 +49,16 @@ impl Document {
     }
 
     pub(super) fn parse(text: &[u8]) -> Result<Document, Refusal> {
-        let text = attrs::utf8(text)?.trim_end();
+        let text = blixard_text::decode(text)?;
+        let text = text.trim_end();
         let (objects, last) = text.rsplit_once('\n').unwrap_or(("", text));
         let lines = blixard_text::continuation::parse(objects)?;
         let last = attrs::parse_line(last)?;
         let (verb, options) = last.split_first().ok_or_else(|| Refusal::invalid("invalid spec file: it is empty"))?;
+        // After a file in UTF-16, the bytes of an appended `apply` decode to other characters.
+        if !matches!(verb.key.as_str(), "diff" | "apply") {
+            return Err(Refusal::invalid("invalid last line: it is not in the encoding of the text before it"));
+        }
         let options = Attributes::new(options, &["prune", "up", "turn", "protected"], &verb.key)?;
         let prunes = options.parsed("prune", yes_no::parse)? == Some(true);
         let up = UpOptions::parse(&options)?;

@@ -1,6 +1,6 @@
 //! State documents: JSON objects of up to 64 MiB. They are checked without building a tree, and never re-serialized.
 
-use blixard_text::{Refusal, attrs};
+use blixard_text::{Refusal, decode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
@@ -23,14 +23,17 @@ pub(super) struct Summary {
 impl Summary {
     /// Checks that the bytes are one whole state. Errors never quote them, because states hold secrets.
     pub(super) fn of(document: &[u8]) -> Result<Summary, Refusal> {
-        let text = std::str::from_utf8(document).map_err(|_| invalid(attrs::not_utf8_reason(document)))?;
+        let text = decode(document).map_err(|error| invalid(&error.to_string()))?;
+        // A state is stored as it came, and OpenTofu must be able to read it back.
+        if text.as_bytes() != document {
+            return Err(invalid("it starts with a byte order mark (BOM); save it as UTF-8 without one"));
+        }
         match text.trim_ascii_start().chars().next() {
             None => return Err(invalid("it is empty")),
             Some('{') => {}
-            Some('\u{feff}') => return Err(invalid("it starts with a byte order mark (BOM); save it without one")),
             Some(_) => return Err(invalid("it is not a JSON object")),
         }
-        let summary: Summary = serde_json::from_str(text).map_err(|error| match error.classify() {
+        let summary: Summary = serde_json::from_str(&text).map_err(|error| match error.classify() {
             Category::Eof => invalid("it ends before its closing brace"),
             Category::Data => invalid("it needs one \"serial\", a whole number, and \"lineage\" must be a string"),
             Category::Syntax | Category::Io => invalid(&format!("it is not JSON: {error}")),

@@ -9,8 +9,8 @@ use crate::forward;
 use blixard_engine::local::vm_disks::{ChunkSource, ChunkUse, SnapshotChunks};
 use blixard_engine_state::{VmId, VolumeId};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
 use blixard_text::chunk_request::{ChunkRequest, USAGE};
-use blixard_text::{Refusal, attrs};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -63,7 +63,7 @@ fn handle(request: &RequestContext<'_>, source: ChunkSource, more_usage: &str) -
 
 impl Exchange {
     fn write(&mut self, open: &OpenContext, data: &[u8]) -> Result<(), Refusal> {
-        let line = attrs::utf8(data)?;
+        let line = blixard_text::decode(data)?;
         if let Some(number) = line.trim().strip_prefix("dump ") {
             self.dump_of = Some(number.parse().map_err(|_| Refusal::invalid("invalid request: expected a number"))?);
             self.disk = None;

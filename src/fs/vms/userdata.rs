@@ -153,6 +153,8 @@ struct Draft {
     length: Option<Arc<usize>>,
     /// The new contents. None if the file was neither truncated nor written.
     contents: Option<Vec<u8>>,
+    /// How much of `contents` was stored before, if the writer appends.
+    stored_bytes: usize,
 }
 
 impl Draft {
@@ -165,7 +167,7 @@ impl Draft {
         let contents = mode.truncate.then(Vec::new);
         let length = mode.truncate.then(|| drafts.publish_length(vm, 0));
         let (caller, position) = (request.caller.clone(), WritePosition::new(mode));
-        Draft { vm, caller, lock, position, length, contents }
+        Draft { vm, caller, lock, position, length, contents, stored_bytes: 0 }
     }
 
     async fn acquire_lock(&mut self) -> Result<(), Refusal> {
@@ -183,17 +185,39 @@ impl Draft {
             userdata::check_length(contents.len() + data.len())?;
             let is_checked = contents.len() < RECHECKED_BYTES_MAX && data.contains(&b'\n');
             contents.extend_from_slice(data);
-            return if is_checked { userdata::check_prefix(contents) } else { Ok(()) };
+            return if is_checked { self.check_prefix() } else { Ok(()) };
         }
         let before = if append && self.contents.is_none() { stored } else { Arc::default() };
+        userdata::check_length(before.len() + data.len())?;
+        self.stored_bytes = before.len();
+        self.contents = Some([before.as_bytes(), data].concat());
         // Most programs write once, so this reports most errors at write(2).
-        userdata::check_prefix(self.contents.insert([before.as_bytes(), userdata::without_bom(data)].concat()))
+        self.check_prefix()
+    }
+
+    /// Appended text is decoded by itself, because it may have a byte order mark of its own.
+    fn input(&self) -> Result<Vec<u8>, Refusal> {
+        let (stored, written) = self.contents.as_deref().unwrap_or_default().split_at(self.stored_bytes);
+        if stored.is_empty() {
+            return Ok(written.to_vec());
+        }
+        Ok([stored, blixard_text::decode(written)?.as_bytes()].concat())
+    }
+
+    fn check_prefix(&self) -> Result<(), Refusal> {
+        // The next write may complete a character.
+        let Ok(input) = self.input() else { return Ok(()) };
+        userdata::check_prefix(&input)
+    }
+
+    /// None if nothing is to be saved.
+    fn parse(&self) -> Option<Result<Userdata, Refusal>> {
+        self.contents.is_some().then(|| userdata::parse(&self.input()?))
     }
 
     /// Makes the checks of the close and of the commit.
     async fn confirm(&mut self, server: &Server) -> Result<(), Refusal> {
-        let Some(contents) = &self.contents else { return Ok(()) };
-        let Userdata { text, .. } = userdata::parse(contents)?;
+        let Some(Userdata { text, .. }) = self.parse().transpose()? else { return Ok(()) };
         if let Err(error) = server.engine().sync().await {
             // The close still tries, and a quorum may be back by then.
             let message = format!("timed out: userdata may not be saved: {error}; read the file back");
@@ -204,7 +228,7 @@ impl Draft {
 
     /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
     fn close(mut self, server: &Server, drafts: &Drafts) {
-        match self.contents.as_deref().map(userdata::parse) {
+        match self.parse() {
             None => {}
             Some(Err(error)) => self.finish(server, Err(error)),
             Some(Ok(Userdata { text, .. })) => {

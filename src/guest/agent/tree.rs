@@ -133,7 +133,7 @@ impl GuestTree {
 
     fn start_session(&self, data: &Bytes) -> Result<u64, Refusal> {
         // Not trimmed: an argument may end with Unicode white space.
-        let spec = SessionSpec::parse(blixard_text::attrs::utf8(data)?)?;
+        let spec = SessionSpec::parse(&blixard_text::decode(data)?)?;
         let mut commands = self.commands();
         let share = spec.share.map(|number| commands.by_number.get(&number).and_then(|share| share.leader()));
         let share = share.map(|leader| leader.ok_or_else(|| Refusal::stale("the share has ended"))).transpose()?;
@@ -244,7 +244,7 @@ impl Starter {
 }
 
 fn text(data: &Bytes) -> Result<String, Refusal> {
-    blixard_text::attrs::utf8(data).map(|text| text.trim().to_owned())
+    Ok(blixard_text::decode(data)?.trim().to_owned())
 }
 
 async fn read_usage(count: usize) -> Result<Bytes, Refusal> {

@@ -17,7 +17,7 @@ mod timer;
 use blixard_engine::local::backup_job::{Action, BackupJob, OffsiteAccess, PlanRequest, Progress, SaveOutcome};
 use blixard_engine::{Engine, report};
 use blixard_engine_agent::for_each_key;
-use blixard_engine_services::secrets::{KeyStore, open_setting};
+use blixard_engine_services::secrets::{KeyStore, open_offsite_password, open_setting};
 use blixard_engine_state::backup::{PlanReport, Task};
 use blixard_engine_state::{AccessTarget, Command, NodeId, ObjectKind, Permission, Plan, PlanId, PlanVerb, State};
 use blixard_fs::{BackgroundRequest, BackgroundRequests, Server};
@@ -168,7 +168,7 @@ impl Runner {
             open_setting(&self.keys, &spec.credentials).await?
         };
         Ok(Some(OffsiteAccess {
-            password: open_setting(&self.keys, &spec.password).await?,
+            password: open_offsite_password(&self.keys, &spec.password).await?,
             credentials,
             may_create: plan.offsite.is_none(),
         }))

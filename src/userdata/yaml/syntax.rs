@@ -45,7 +45,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Event>> {
 fn masked(text: &str) -> String {
     let mut masked = String::with_capacity(text.len());
     let mut is_in_tag = false;
-    for c in text.trim_start_matches('\u{feff}').chars() {
+    for c in text.trim_start_matches(blixard_text::BYTE_ORDER_MARK).chars() {
         let follows_word = masked.ends_with(|last: char| last.is_alphanumeric());
         is_in_tag = c == '!' && !follows_word || is_in_tag && !c.is_whitespace() && !"\"{}".contains(c);
         match c {

@@ -183,7 +183,7 @@ async fn every_text_file_rejects_garbage_and_records_it_in_err() {
     for (path, _, stat) in
         all.iter().filter(|(path, _, stat)| writable(stat) && !["console", "vnc"].contains(&name(path)))
     {
-        for garbage in [&b"\0\0\0"[..], b"\xff\xfe", b"}{ \" $(reboot)", b"='", &[b'x'; 70_000]] {
+        for garbage in [&b"\0\0\0"[..], b"\xff\xfe!", b"}{ \" $(reboot)", b"='", &[b'x'; 70_000]] {
             let refusal = write(&*open(&cluster, stat, WRITE), garbage).await.unwrap_err();
             assert!(matches!(refusal.code, Code::Invalid | Code::TooLong), "{path}: {refusal}");
             assert!(refusal.message.len() < 1_000, "{path}: {refusal}");

@@ -13,6 +13,7 @@ mod damaged_files;
 mod dashboard;
 mod dialects;
 mod doctor;
+mod encodings;
 mod file_tools;
 pub mod fixture;
 mod frontends;

@@ -2,7 +2,7 @@
 
 use super::restic::Restic;
 use blixard_command::failure::Failure;
-use blixard_text::attrs::without_bom;
+use blixard_text::BYTE_ORDER_MARK;
 use blixard_text::env_file::{self, EnvFile};
 
 /// The beginnings of the variables that `credentials=` may set. Others could run programs, as an AWS profile can, or
@@ -38,7 +38,7 @@ const CREDENTIAL_PREFIXES: &[&str] = &[
 pub(crate) fn parse_credentials(text: &str) -> Result<EnvFile, Failure> {
     let invalid = |reason: &str| Failure::Vm(format!("invalid credentials: {reason}"));
     // No credential ends with a space, and nobody would see it.
-    let lines = Vec::from_iter(without_bom(text).lines().map(str::trim_end));
+    let lines = Vec::from_iter(text.lines().map(str::trim_end));
     let file = env_file::parse(&lines.join("\n"), |_| None).map_err(|reason| invalid(&reason))?;
     if file.variables.keys().all(|name| CREDENTIAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))) {
         return Ok(file);
@@ -58,7 +58,7 @@ pub(super) fn check_version(restic: &Restic) -> Result<(), Failure> {
 
 /// As restic reads a password file.
 pub(super) fn password_in(text: &str) -> &str {
-    without_bom(text).trim()
+    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim()
 }
 
 /// Older releases took a byte order mark for a part of the password. This opens a repository that has only such a key.

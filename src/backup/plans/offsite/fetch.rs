@@ -46,7 +46,8 @@ fn restic_for(arguments: &Fetch) -> Result<Restic, Failure> {
         variables: BTreeMap::new(),
     };
     if let Some(path) = &arguments.credentials {
-        let file = parse_credentials(&fs::read_to_string(path).map_err(file_error(path))?)?;
+        let text = fs::read(path).and_then(|bytes| Ok(blixard_text::decode(&bytes)?.into_owned()));
+        let file = parse_credentials(&text.map_err(file_error(path))?)?;
         file.warnings().for_each(|warning| warn(format!("{}: {warning}", path.display())));
         restic.variables = file.variables;
     }

@@ -12,7 +12,7 @@ use blixard_gateway::egress::placeholder::VALUE_BYTES_MAX;
 use blixard_gateway::link::{Call, Link};
 use blixard_gateway::protocol::{Credentials, Question};
 use blixard_text::url_place::UrlPlace;
-use blixard_text::{Refusal, attrs, host};
+use blixard_text::{Refusal, host};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
@@ -117,10 +117,10 @@ impl Answers<'_> {
         if url_place.is_some() && url_place != secret.url_place {
             return Err(Refusal::denied(format!("no permission: secret '{name}' no longer has this place in a URL")));
         }
-        match str::from_utf8(&value) {
+        match blixard_text::decode(&value) {
             // A token's file usually ends with a newline.
-            Ok(text) if text.len() <= VALUE_BYTES_MAX => Ok(attrs::without_bom(text).trim_ascii().into()),
-            _ => Err(Refusal::invalid(format!("invalid secret '{name}': a header takes up to 8K of UTF-8 text"))),
+            Ok(text) if text.len() <= VALUE_BYTES_MAX => Ok(text.trim_ascii().into()),
+            _ => Err(Refusal::invalid(format!("invalid secret '{name}': a header takes up to 8K of text"))),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::error::storage_error;
 use blixard_engine::storage::blobs::StagedBlob;
-use blixard_text::{Refusal, attrs::without_bom, hex};
+use blixard_text::{Refusal, hex};
 use blixard_util::blocking;
 use sha2::{Digest, Sha512};
 use std::fs::File;
@@ -19,7 +19,7 @@ pub(super) enum Checksum {
 impl Checksum {
     /// Reads the lines of coreutils, BSD and OpenSSL, or a file with only a hash. A name may include a directory.
     pub(super) fn find(text: &str, file: &str) -> Option<Checksum> {
-        let text = without_bom(text).trim();
+        let text = text.trim();
         let entries = || text.lines().filter_map(Checksum::parse_line);
         let exact = entries().find(|(name, _)| name.trim_start_matches("./") == file);
         let found = exact.or_else(|| entries().find(|(name, _)| name.rsplit('/').next() == Some(file)));
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(find(format!("{other}  x.img.json\n{long}  x.img\n")), sha512);
         assert_eq!(find(format!("{short} *x.img\r\n")), sha256);
         assert_eq!(find(format!("Hash: SHA256\n\n# x.img: 5 bytes\nSHA256 (x.img) = {short}\n")), sha256);
-        assert_eq!(find(format!("\u{feff}{other}  old/x.img\n{short}  ./x.img")), sha256);
+        assert_eq!(find(format!("{other}  old/x.img\n{short}  ./x.img")), sha256);
         assert_eq!(find(format!("SHA3-256(x.img)= {other}\nSHA2-256(/build/x.img)= {short}")), sha256);
         assert_eq!(find(format!("{short}  -\n")), sha256);
         assert_eq!(find(format!("{long}\n")), sha512);

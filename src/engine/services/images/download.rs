@@ -77,7 +77,9 @@ pub(super) async fn challenge(url: &Url) -> Result<String, Refusal> {
 
 /// Downloads a small text file.
 pub(super) async fn text(url: &str) -> Result<String, Refusal> {
-    Ok(String::from_utf8_lossy(&whole(url, HeaderMap::new(), TEXT_BYTES_MAX).await?).into_owned())
+    let bytes = whole(url, HeaderMap::new(), TEXT_BYTES_MAX).await?;
+    let text = blixard_text::decode(&bytes);
+    text.map(String::from).map_err(|error| Refusal::invalid(format!("invalid file {}: {error}", public_url(url))))
 }
 
 pub(super) async fn whole(url: &str, headers: HeaderMap, bytes_max: usize) -> Result<Vec<u8>, Refusal> {

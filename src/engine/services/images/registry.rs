@@ -2,7 +2,6 @@
 //!
 //! The oci-client crate takes no resolver or redirect policy, so a registry could send it to a metadata service.
 
-use blixard_text::attrs::without_bom;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -217,10 +216,7 @@ impl Registry {
         let header = |value: String| {
             HeaderValue::try_from(value).map(|value| HeaderMap::from_iter([(AUTHORIZATION, value)])).map_err(invalid)
         };
-        let basic = self
-            .credentials
-            .as_ref()
-            .map(|text| header(format!("Basic {}", STANDARD.encode(without_bom(text).trim()))));
+        let basic = self.credentials.as_ref().map(|text| header(format!("Basic {}", STANDARD.encode(text.trim()))));
         let basic = basic.transpose()?.unwrap_or_default();
         if !self.challenge.to_ascii_lowercase().starts_with("bearer ") {
             return Ok(basic);

@@ -9,7 +9,7 @@ use blixard_engine_state::State;
 use blixard_engine_state::job::spec::JobSecret;
 use blixard_engine_state::secret::Secret;
 use blixard_gateway::egress::placeholder;
-use blixard_text::{Code, Refusal};
+use blixard_text::{Code, Refusal, decode};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -66,22 +66,25 @@ async fn settled(store: &KeyStore, user: &str, name: &str) -> Result<Arc<Secret>
 
 /// The text of a secret that an admin has given to a storage or a backup plan. It outlasts that admin's rights.
 pub async fn open_setting(store: &KeyStore, name: &str) -> Result<String, Refusal> {
-    store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
-    let secret = store.engine.state().secrets.named(name).cloned();
-    let value =
-        decrypt(store, &*secret.ok_or_else(|| Refusal::not_found(format!("secret '{name}' was not found")))?).await?;
-    let text = decode_text(&value).filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| Refusal::invalid(format!("invalid secret '{name}': it must be text")))
+    setting_text(name, &setting_value(store, name).await?)
 }
 
-/// Windows PowerShell writes UTF-16.
-fn decode_text(bytes: &[u8]) -> Option<String> {
-    let units = match bytes.as_chunks() {
-        ([[0xff, 0xfe], pairs @ ..], []) => Vec::from_iter(pairs.iter().copied().map(u16::from_le_bytes)),
-        ([[0xfe, 0xff], pairs @ ..], []) => Vec::from_iter(pairs.iter().copied().map(u16::from_be_bytes)),
-        _ => return String::from_utf8(bytes.to_vec()).ok(),
-    };
-    String::from_utf16(&units).ok()
+/// Like [`open_setting`], but UTF-8 keeps its byte order mark: an off-site repository may have it in its password.
+pub async fn open_offsite_password(store: &KeyStore, name: &str) -> Result<String, Refusal> {
+    let value = setting_value(store, name).await?;
+    let text = setting_text(name, &value)?;
+    Ok(str::from_utf8(&value).map_or(text, str::to_owned))
+}
+
+async fn setting_value(store: &KeyStore, name: &str) -> Result<Plaintext, Refusal> {
+    store.wait_until(COMMIT_TIMEOUT, |state| !is_being_written(state, name)).await;
+    let secret = store.engine.state().secrets.named(name).cloned();
+    decrypt(store, &*secret.ok_or_else(|| Refusal::not_found(format!("secret '{name}' was not found")))?).await
+}
+
+fn setting_text(name: &str, value: &[u8]) -> Result<String, Refusal> {
+    let text = decode(value).ok().filter(|text| !text.contains('\0'));
+    text.map(String::from).ok_or_else(|| Refusal::invalid(format!("invalid secret '{name}': it must be text")))
 }
 
 async fn decrypt(store: &KeyStore, secret: &Secret) -> Result<Plaintext, Refusal> {

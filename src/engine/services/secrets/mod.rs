@@ -6,6 +6,6 @@ mod key_store;
 mod reconciler;
 mod state_envelope;
 
-pub use delivery::{open_secret, open_secrets, open_setting};
+pub use delivery::{open_offsite_password, open_secret, open_secrets, open_setting};
 pub use key_store::{FetchKeys, KeyStore};
 pub use state_envelope::StateKey;

@@ -5,7 +5,6 @@ use blixard_engine_host::HostError;
 use blixard_engine_host::sandbox::{SandboxError, Sandboxed, read_prefix, spawn_unconfined};
 use blixard_engine_state::storage::{CephSpec, PoolUsage, parse_monitor};
 use blixard_text::Refusal;
-use blixard_text::attrs::without_bom;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -99,7 +98,7 @@ impl Pool {
     /// The key is in the environment, which other users cannot read.
     pub(crate) async fn spawn(&self, command: &[&str], stdin: Stdio) -> Result<(Sandboxed, ChildStdout)> {
         let key = (self.key)().await.map_err(|refusal| self.unavailable(&refusal.message))?;
-        let key = without_bom(&key).trim();
+        let key = key.trim();
         // Ceph would print a key that it cannot decode.
         if key.len() < 40
             || !key.starts_with('A')
@@ -200,7 +199,7 @@ impl Pool {
     }
 
     async fn has_aes256k_key(&self) -> bool {
-        (self.key)().await.is_ok_and(|key| without_bom(&key).trim().len() == AES256K_KEY_CHARS)
+        (self.key)().await.is_ok_and(|key| key.trim().len() == AES256K_KEY_CHARS)
     }
 
     /// An upgraded Ceph still accepts the storage's old key, but issues keys that QEMU's library may not know.

@@ -3,7 +3,7 @@
 use super::session::{HostExecSession, guest_failure};
 use blixard_guest::session::WindowSize;
 use blixard_text::Refusal;
-use blixard_text::attrs::{self, shown};
+use blixard_text::attrs::shown;
 
 /// The text that a read of `ctl` returns.
 pub(crate) const USAGE: &str = "\
@@ -39,7 +39,7 @@ pub(super) enum Verb {
 
 impl Verb {
     pub(super) fn parse(data: &[u8]) -> Result<Verb, Refusal> {
-        let text = attrs::utf8(data)?.trim();
+        let text = blixard_text::decode(data)?;
         match text.split_whitespace().collect::<Vec<_>>().as_slice() {
             ["signal", signal] => parse_signal(signal).map(Verb::Signal),
             ["resize", size] => size.parse().map(Verb::Resize),
@@ -47,7 +47,7 @@ impl Verb {
             ["close"] => Ok(Verb::Close),
             _ => Err(Refusal::invalid(format!(
                 "invalid verb '{}': write one of signal NAME, resize COLUMNSxROWS, eof, close",
-                shown(text)
+                shown(text.trim())
             ))),
         }
     }

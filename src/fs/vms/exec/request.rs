@@ -91,7 +91,8 @@ pub(super) fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
         return Err(Refusal::new(Code::TooLong, message));
     }
     attrs::check_not_split(data)?;
-    let line = attrs::utf8(data)?.trim_end_matches(['\r', '\n']);
+    let text = blixard_text::decode(data)?;
+    let line = text.trim_end_matches(['\r', '\n']);
     if line.contains('\n') {
         return Err(Refusal::invalid(r"invalid command: write one line; within quotes, \n stands for a newline"));
     }
