@@ -42,8 +42,8 @@ impl Backup {
             None => {
                 // Not the state that readers see, which may show exits that are not in the log.
                 let (state, database) = engine.backup_source().await?;
-                let database_bytes = database.as_ref().map_or(0, |copy| database_bytes(copy.file.bytes));
-                let database = database.map(Arc::new);
+                let database_bytes = database_bytes(database.file.bytes);
+                let database = Some(Arc::new(database));
                 Ok(slot.insert(Backup { state, database, database_bytes, size: None, reader: None }))
             }
         }
@@ -83,13 +83,12 @@ async fn count_bytes(engine: &Engine, state: Arc<State>, limit: u64) -> Result<u
 /// The approximate size, without copying the database.
 async fn estimate(engine: &Engine) -> Result<u64, Refusal> {
     let state = engine.state();
-    let archive = engine.archive().filter(|_| state.rules().has_archive());
-    let database = archive.map_or(0, |archive| database_bytes(archive.status().bytes));
+    let database = engine.archive().map_or(0, |archive| database_bytes(archive.status().bytes));
     Ok(database + count_bytes(engine, state, ESTIMATE_BYTES_MAX).await?)
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if request.server.engine().archive().is_none() && request.state.rules().has_archive() {
+    if request.server.engine().archive().is_none() {
         // Without a timeout, because the member first copies its database.
         return forward::open_on_member(request, "backup".to_owned(), mode, None);
     }

@@ -51,10 +51,6 @@ pub struct Settings {
     pub first_system: String,
     /// The SHA-256 of the image to run. None keeps the one that the disk has.
     pub system: Option<String>,
-    /// The host reads `/output`. Otherwise the entry point's output goes to the serial port.
-    pub is_output_read: bool,
-    /// The host understands [`Message::AwaitingShare`].
-    pub awaits_shares: bool,
     /// The mount points of the shares that the entry point waits for, even if they have never been mounted.
     pub awaited_shares: Vec<String>,
 }
@@ -82,8 +78,8 @@ impl Settings {
         let mut own = vec![("first-system", self.first_system.clone())];
         own.extend(self.system.clone().map(|system| ("system", system)));
         own.extend(self.is_pid1.map(|is_pid1| ("pid1", is_pid1.to_string())));
-        own.push(("output-read", self.is_output_read.to_string()));
-        own.push(("awaits-shares", self.awaits_shares.to_string()));
+        // A running guest keeps its agent, and that of 0.7.0 does neither unless it is told to.
+        own.extend(["output-read", "awaits-shares"].map(|key| (key, true.to_string())));
         own.extend(self.awaited_shares.iter().map(|path| ("awaited-share", path.clone())));
         own.extend(self.unmounted.iter().map(|path| ("unmounted", path.clone())));
         own.extend(self.last_mounted.iter().map(|path| ("last-mounted", path.clone())));
@@ -109,8 +105,6 @@ impl Settings {
                 "first-system" => settings.first_system = value.to_owned(),
                 "system" => settings.system = Some(value.to_owned()),
                 "pid1" => settings.is_pid1 = value.parse().ok(),
-                "output-read" => settings.is_output_read = value == "true",
-                "awaits-shares" => settings.awaits_shares = value == "true",
                 "awaited-share" => settings.awaited_shares.push(value.to_owned()),
                 "unmounted" => settings.unmounted.push(value.to_owned()),
                 "last-mounted" => settings.last_mounted.push(value.to_owned()),
@@ -346,8 +340,6 @@ mod tests {
                 last_mounted: vec![text.clone()],
                 first_system: "a".into(),
                 system: Some("b".into()),
-                is_output_read: flag,
-                awaits_shares: flag,
                 awaited_shares: vec!["/app".to_owned()],
             };
             prop_assert!(Settings::decode(&settings.encode().unwrap()) == Some(settings));

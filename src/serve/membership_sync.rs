@@ -168,9 +168,6 @@ impl MembershipSync {
     /// Whether the voters still have the history database after this change. A member that has caught up had it then,
     /// but may have lost it since. A node that is removed from Raft has left the cluster, and can supply nothing.
     async fn keeps_archive(&self, members: &RaftMembers, change: RaftChange) -> bool {
-        if !self.engine.state().rules().has_archive() {
-            return true;
-        }
         match change {
             RaftChange::Promote(learner) => self.has_archive(learner).await,
             RaftChange::Demote(voter) => {

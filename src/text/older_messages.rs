@@ -5,19 +5,19 @@
 
 // The prefixes of a VM's conditions. A prefix survives the truncation of its message. Stored logs and states have
 // them, and rules before 27 stored nothing else, so never reword one.
-pub const RECORD_UNREADABLE: &str = "its record cannot be read: ";
-pub const ADOPTION_FAILED: &str = "its process cannot be adopted: ";
-pub const PAUSE_FAILED: &str = "it cannot be paused yet: ";
-pub const RESUME_FAILED: &str = "it cannot be resumed yet: ";
-pub const GROW_FAILED: &str = "its disk cannot be grown: ";
-pub const KILL_FAILED: &str = "one of its processes cannot be killed: ";
-pub const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
-pub const AWAITING_IMAGE: &str = "waiting for image '";
-pub const AWAITING_LOCK: &str = "waiting for the disk's lock";
-pub const AWAITING_VM: &str = "waiting for vm '";
-pub const WRITE_FAILED: &str = "its disk cannot be written: ";
+const RECORD_UNREADABLE: &str = "its record cannot be read: ";
+const ADOPTION_FAILED: &str = "its process cannot be adopted: ";
+const PAUSE_FAILED: &str = "it cannot be paused yet: ";
+const RESUME_FAILED: &str = "it cannot be resumed yet: ";
+const GROW_FAILED: &str = "its disk cannot be grown: ";
+const KILL_FAILED: &str = "one of its processes cannot be killed: ";
+const ACTOR_GIVEN_UP: &str = "its task failed repeatedly and was given up: ";
+const AWAITING_IMAGE: &str = "waiting for image '";
+const AWAITING_LOCK: &str = "waiting for the disk's lock";
+const AWAITING_VM: &str = "waiting for vm '";
+const WRITE_FAILED: &str = "its disk cannot be written: ";
 /// Follows [`WRITE_FAILED`].
-pub const FILE_SYSTEM_FULL: &str = "the host's file system is full";
+const FILE_SYSTEM_FULL: &str = "the host's file system is full";
 
 const CONDITION_PREFIXES: [&str; 11] = [
     RECORD_UNREADABLE,

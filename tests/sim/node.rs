@@ -21,7 +21,7 @@ use blixard::engine::agent::lease::expiry;
 use blixard::engine::agent::{Agent, AgentOptions};
 use blixard::engine::host::{BootClock, HostParts};
 use blixard::engine::log::{Log, LogError, WorkerLog, committed};
-use blixard::engine::state::rules::RULES_POSITIONAL;
+use blixard::engine::state::ENTRY_FORMAT;
 use blixard::engine::state::{Command, DecodeError, NodeId, Principal};
 use blixard::engine::{self, Engine, EngineArchive, EngineFailure};
 use blixard::fs::Server;
@@ -413,13 +413,13 @@ async fn serve(
             node: name.clone(),
             admin: "root".into(),
             admin_uid: 0,
-            rules: Some(world.config.rules).filter(|rules| *rules > RULES_POSITIONAL),
+            rules: Some(ENTRY_FORMAT),
         };
         engine.submit(Principal::Agent, vec![init]).await.map_err(|refusal| refusal.to_string())?;
     }
     let reach = Command::NodeReach {
         address: format!("{name}!5640"),
-        entry_format: world.config.rules,
+        entry_format: ENTRY_FORMAT,
         release: "simulated".to_owned(),
     };
     engine.submit(Principal::Agent, vec![reach]).await.map_err(|refusal| refusal.to_string())?;

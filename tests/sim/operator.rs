@@ -241,7 +241,7 @@ impl Operator {
             secret_sha256,
             address: format!("{name}!5640"),
             name,
-            entry_format: world.config.rules,
+            entry_format: blixard::engine::state::ENTRY_FORMAT,
             release: "simulated".to_owned(),
         };
         world.trace(format_args!("node {} is invited to join as a {role}", index + 1));

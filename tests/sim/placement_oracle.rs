@@ -245,7 +245,7 @@ impl PlacementOracle {
                     .power
                     .resume()
                     .is_none_or(|resume| node.missing_hardware(state, &resume.memory.hardware).is_none())
-                && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
+                && memory + vm.spec.memory_bytes + mapping_overhead(node) <= capacity(node).0
                 && cpus + u64::from(vm.spec.cpus) <= capacity(node).1
         })
     }
@@ -265,9 +265,8 @@ fn is_restarted(entry: &Entry, id: VmId) -> bool {
 }
 
 /// The memory reserved on the host for the page tables of its VMs.
-fn mapping_overhead(state: &State, node: &Node) -> u64 {
-    let is_counted = state.rules().counts_mapping_overhead();
-    if is_counted { capacity(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
+fn mapping_overhead(node: &Node) -> u64 {
+    capacity(node).0.div_ceil(129).next_multiple_of(1 << 20)
 }
 
 /// The memory and CPUs available to guests.

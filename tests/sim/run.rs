@@ -16,7 +16,6 @@ use crate::settle;
 use crate::settle::JobFinisher;
 use crate::tree_client::ANN;
 use crate::world::World;
-use blixard::engine::state::rules::RULES_HISTORY;
 use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
     SettingsChanges, Vm, VmSpec,
@@ -392,7 +391,7 @@ impl Simulation {
                     secret_sha256,
                     name: name.clone(),
                     address,
-                    entry_format: self.world.config.rules,
+                    entry_format: ENTRY_FORMAT,
                     release,
                 };
                 self.submit(&Principal::Agent, vec![join])?;
@@ -412,7 +411,7 @@ impl Simulation {
         }
         // A second user, so that not all jobs belong to root.
         let ann = Command::UserNew { name: "ann".to_owned(), role: Role::Operator, uid: Some(ANN) };
-        let resident_jobs = self.world.config.resident_jobs.filter(|_| self.world.config.rules >= RULES_HISTORY);
+        let resident_jobs = self.world.config.resident_jobs;
         let changes = resident_jobs.map(|_| SettingsChanges { resident_jobs, ..SettingsChanges::default() });
         self.submit(&root, changes.map(|changes| Command::SettingsSet { changes }).into_iter().chain([ann]).collect())?;
         self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images.iter().len() > 0)?;
@@ -605,9 +604,9 @@ pub fn report_failures(world: &World, scenario: impl FnOnce() -> Result<(), BoxE
 }
 
 /// Runs a seed in this process, and returns its report and its log. The run is deterministic only in a fresh process.
-pub fn run(seed: u64, dir: &Path, scenario: Scenario, rules: u8, printed: bool) -> (Report, Vec<Bytes>) {
+pub fn run(seed: u64, dir: &Path, scenario: Scenario, printed: bool) -> (Report, Vec<Bytes>) {
     let nodes = [3, 3, 3, 5, 5, 7][(seed % 6) as usize];
-    let world = World::new(seed, nodes, scenario, rules, printed);
+    let world = World::new(seed, nodes, scenario, printed);
     report_failures(&world, || simulate(&world, dir));
     let (history, reference, machines) = (world.history(), world.reference(), world.vms());
     if printed && !world.violations().is_empty() {
@@ -675,9 +674,8 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
         operator.step(&mut simulation);
         let dt_ms = world.random().between(1, step_max_ms);
         simulation.advance(dt_ms)?;
-        // Stop at the first violation: later ones are usually its consequences. The checks describe the newest rules,
-        // so older rules violate some of them by design.
-        if !world.violations().is_empty() && world.config.rules == ENTRY_FORMAT {
+        // Stop at the first violation: later ones are usually its consequences.
+        if !world.violations().is_empty() {
             return Ok(());
         }
     }

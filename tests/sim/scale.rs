@@ -73,7 +73,6 @@ fn memory_mib(key: &str) -> u64 {
 pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
     let per_node = (size.vms / (size.voters + size.workers) + 1) as u64;
     let plan = WorldConfig {
-        rules: ENTRY_FORMAT,
         memory_bytes: (2 * per_node + 8) * VM_BYTES,
         is_large: true,
         resident_jobs: None,

@@ -41,7 +41,6 @@ mod user_oracle;
 mod vm_processes;
 mod world;
 
-use blixard::engine::state::ENTRY_FORMAT;
 use blixard::util::mutants::{Mutant, inject};
 use clap::Parser;
 use driver::{Scenario, SearchOptions, Summary};
@@ -103,9 +102,6 @@ struct Arguments {
     /// With --seed: write the log to this file, for tests/releases/logs.
     #[arg(long, requires = "seed", conflicts_with_all = ["raft", "tofu"])]
     record: Option<PathBuf>,
-    /// With --record: the nodes support only the rules up to this number.
-    #[arg(long, requires = "record", default_value_t = ENTRY_FORMAT)]
-    rules: u8,
     /// Inject this bug and search for a seed that detects it.
     #[arg(long)]
     mutant: Option<String>,
@@ -228,7 +224,7 @@ fn run_seed(seed: u64, scenario: Scenario, mutant: Option<Mutant>, arguments: &A
     }));
     let report = match scenario {
         Scenario::Cluster | Scenario::Migration | Scenario::Volumes | Scenario::Recovery => {
-            let (report, log) = run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.rules, arguments.trace);
+            let (report, log) = run::run(seed, tempfile::tempdir()?.path(), scenario, arguments.trace);
             if let Some(path) = &arguments.record {
                 std::fs::write(path, zstd::encode_all(&*postcard::to_stdvec(&log)?, RECORD_ZSTD_LEVEL)?)?;
             }

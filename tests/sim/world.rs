@@ -13,7 +13,6 @@ use crate::recovery::RecoveryConfig;
 use crate::recovery::backups::Backups;
 use crate::reference::Reference;
 use crate::vm_processes::{MEMORY_BYTES, VmProcesses};
-use blixard::engine::state::rules::RULES_SWEEPS;
 use blixard::engine::storage::archive::MemoryStore;
 use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
@@ -40,8 +39,6 @@ pub struct Host {
 
 #[derive(Debug, Clone, Copy)]
 pub struct WorldConfig {
-    /// The newest rules that the nodes support.
-    pub rules: u8,
     /// The memory of each host.
     pub memory_bytes: u64,
     /// Scale mode: no per-entry checks, no random workload and no random faults.
@@ -97,7 +94,7 @@ struct Trace {
 }
 
 impl World {
-    pub fn new(seed: u64, nodes: usize, scenario: Scenario, rules: u8, printed: bool) -> Arc<World> {
+    pub fn new(seed: u64, nodes: usize, scenario: Scenario, printed: bool) -> Arc<World> {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
@@ -107,14 +104,13 @@ impl World {
             [nodes, workers, spares],
             printed,
             WorldConfig {
-                rules,
                 memory_bytes: MEMORY_BYTES,
                 is_large: false,
                 resident_jobs: crate::eviction::resident_jobs(seed),
                 // In few seeds, because long leases make expiries rare.
                 extends_leases: seed.is_multiple_of(10),
                 disables_user: seed % 11 == 2,
-                has_updates: scenario == Scenario::Volumes && seed % 5 == 2 && rules >= RULES_SWEEPS,
+                has_updates: scenario == Scenario::Volumes && seed % 5 == 2,
                 migration: (scenario != Scenario::Cluster).then(|| MigrationConfig::new(&mut random, has_volumes)),
                 recovery: (scenario == Scenario::Recovery).then(|| RecoveryConfig::new(&mut random, nodes + workers)),
             },

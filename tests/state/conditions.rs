@@ -1,8 +1,7 @@
 //! A VM's conditions: their kind is stored with their message, and older rules have only the message.
 
 use crate::cluster::{Cluster, spec};
-use blixard::engine::condition::{Condition, is_write_blocked};
-use blixard::engine::hypervisor::WriteFault;
+use blixard::engine::condition::is_write_blocked;
 use blixard::engine::state::rules::{RULES_CALLS, RULES_SWEEPS};
 use blixard::engine::state::{Command, ConditionKind, Principal, State, VmReport};
 
@@ -51,8 +50,8 @@ fn a_condition_of_older_rules_is_recognised_after_they_rise() {
     let vm = cluster.running_vm(spec());
     cluster.report(vm, full_file_system()).unwrap_err();
 
-    let older_rules = cluster.state.rules();
-    cluster.report(vm, Condition::WriteFailed(WriteFault::NoSpace).report(older_rules)).unwrap();
+    let as_text = |cause| VmReport::Trouble { message: format!("its disk cannot be written: {cause}") };
+    cluster.report(vm, as_text("the host's file system is full")).unwrap();
     assert_eq!(condition(&cluster, vm), Some(ConditionKind::FileSystemFull));
 
     let upgrade = Command::NodeReach { address: "alpha!5640".into(), entry_format: RULES_SWEEPS, release: "0".into() };
@@ -61,6 +60,6 @@ fn a_condition_of_older_rules_is_recognised_after_they_rise() {
     assert_eq!(condition(&cluster, vm), Some(ConditionKind::FileSystemFull));
 
     // This report was in flight while the rules rose.
-    cluster.report(vm, Condition::WriteFailed(WriteFault::Other).report(older_rules)).unwrap();
+    cluster.report(vm, as_text("check the host's storage")).unwrap();
     assert_eq!(condition(&cluster, vm), Some(ConditionKind::WriteFailed));
 }

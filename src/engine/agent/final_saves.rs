@@ -58,9 +58,6 @@ fn can_save_any(state: &State, vms: &[VmId]) -> bool {
 }
 
 async fn announce(engine: &Engine) -> bool {
-    if !engine.state().rules().saves_before_shutdown() {
-        return false;
-    }
     timeout(ANNOUNCE_TIMEOUT, report(engine, &[Command::NodeShuttingDown])).await == Ok(Ok(()))
 }
 

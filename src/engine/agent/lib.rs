@@ -222,12 +222,8 @@ impl Agent {
         };
         // Register images before `NodeUp` restarts this node's VMs, which need them.
         let image_faults = scan_images(&engine, &images, &options).await;
-        let rules = engine.state().rules();
-        let platform = platform::command(&capabilities, &host, &volumes, rules).await;
-        engine
-            .submit(Principal::Agent, platform.into_iter().chain([up]).collect())
-            .await
-            .map_err(AgentError::Refused)?;
+        let platform = platform::command(&capabilities, &host, &volumes).await;
+        engine.submit(Principal::Agent, vec![platform, up]).await.map_err(AgentError::Refused)?;
         let gateway = Arc::new(Gateway::new(&engine, &options));
         let jobs = JobRunner::start(
             &engine,
@@ -300,7 +296,7 @@ impl Agent {
         volumes::named::reconciler::start(&agent.0.volume_worker, &supervisor).map_err(AgentError::Task)?;
         agent.start_storage_tasks(&supervisor).map_err(AgentError::Task)?;
         passthrough::start(&agent.0, &supervisor).map_err(AgentError::Task)?;
-        platform::start(&agent.0, &supervisor, rules).map_err(AgentError::Task)?;
+        platform::start(&agent.0, &supervisor).map_err(AgentError::Task)?;
         Ok(agent)
     }
 

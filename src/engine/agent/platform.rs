@@ -1,44 +1,29 @@
-//! Reports this node's platform. The log accepts each part of it only once the cluster has the rules for that part.
+//! Reports this node's platform.
 
 use super::vm::actor::VM_RETRY_DELAY;
-use super::vm::reconciler::wake_all;
 use super::volumes::Volumes;
 use super::{AgentShared, HOST_RETRY_DELAY};
 use blixard_engine_host::net::probe;
 use blixard_engine_host::{HostParts, ServiceMode};
-use blixard_engine_hypervisor::{Capabilities, CpuSpec};
-use blixard_engine_state::rules::Rules;
+use blixard_engine_hypervisor::Capabilities;
 use blixard_engine_state::{Command, Feature, Platform};
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// The report that these rules accept, if any.
-pub(super) async fn command(
-    capabilities: &Capabilities,
-    host: &HostParts,
-    volumes: &Volumes,
-    rules: Rules,
-) -> Option<Command> {
-    // A baseline needs the other nodes' features.
-    let is_offered = |model: &&String| rules.has_extended_platforms() || *model != CpuSpec::BASELINE;
-    let platform = Platform {
+pub(super) async fn command(capabilities: &Capabilities, host: &HostParts, volumes: &Volumes) -> Command {
+    Command::NodePlatform(Platform {
         accelerator: capabilities.accelerator.clone(),
         machine_types: capabilities.machine_types.clone(),
-        cpu_models: capabilities.cpu_models.iter().filter(is_offered).cloned().collect(),
+        cpu_models: capabilities.cpu_models.clone(),
         shared_storage: volumes.shared_storage.as_ref().map(|storage| storage.id()),
-        shared_bytes: if rules.has_extended_platforms() { shared_bytes(volumes).await } else { None },
-        lacks: if rules.has_extended_platforms() { lacks(capabilities, host, rules).await } else { Vec::new() },
-        cpu_features: if rules.has_extended_platforms() {
-            capabilities.cpu_features.clone()
-        } else {
-            Default::default()
-        },
-    };
-    (rules.has_platforms()).then_some(Command::NodePlatform(platform))
+        shared_bytes: shared_bytes(volumes).await,
+        lacks: lacks(capabilities, host).await,
+        cpu_features: capabilities.cpu_features.clone(),
+    })
 }
 
-async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: Rules) -> Vec<Feature> {
+async fn lacks(capabilities: &Capabilities, host: &HostParts) -> Vec<Feature> {
     let lacks_nftables = lacks_nftables(host).await;
     let lacks_gateway = match &host.services {
         ServiceMode::Off => false,
@@ -50,7 +35,7 @@ async fn lacks(capabilities: &Capabilities, host: &HostParts, rules: Rules) -> V
         (Feature::SecureBoot, capabilities.lacks_secure_boot),
         (Feature::PortFilter, lacks_nftables),
         (Feature::Firewall, lacks_nftables || host.services == ServiceMode::UserMode),
-        (Feature::Gateway, lacks_gateway && rules.has_gateway()),
+        (Feature::Gateway, lacks_gateway),
     ];
     features.into_iter().filter_map(|(feature, is_lacking)| is_lacking.then_some(feature)).collect()
 }
@@ -76,40 +61,28 @@ async fn shared_bytes(volumes: &Volumes) -> Option<u64> {
     measured.ok().filter(|bytes| *bytes > 0).or(volumes.engine.state().nodes.get(volumes.node)?.platform.shared_bytes)
 }
 
-/// Starts a task that reports the platform again when the host changes, or when these rules are raised.
-pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor, rules: Rules) -> Result<(), String> {
+/// Starts a task that reports the platform again when the host changes.
+pub(super) fn start(shared: &Arc<AgentShared>, supervisor: &Supervisor) -> Result<(), String> {
     let weak = Arc::downgrade(shared);
     supervisor.start("platform", RestartPolicy::ACTOR, move |stop: CancellationToken| {
         let shared = weak.upgrade();
         async move {
             let Some(shared) = shared else { return Ok(()) };
-            stop.run_until_cancelled(run(&shared, rules)).await.unwrap_or(Ok(()))
+            stop.run_until_cancelled(run(&shared)).await.unwrap_or(Ok(()))
         }
     })
 }
 
-async fn run(shared: &AgentShared, mut rules: Rules) -> Result<(), String> {
-    let mut changes = shared.engine.coalesced_changes();
+async fn run(shared: &AgentShared) -> Result<(), String> {
     loop {
-        let raised = async {
-            while shared.engine.state().rules() == rules {
-                changes.changed().await?;
-            }
-            Ok::<(), String>(())
-        };
         tokio::select! {
             biased;
-            raised = raised, if !rules.has_gateway() => raised?,
             () = probe_after_change(shared) => {}
             () = nftables_repaired(shared) => {}
         }
-        rules = shared.engine.state().rules();
         let capabilities = shared.capabilities().clone();
-        if let Some(report) = command(&capabilities, &shared.host, &shared.volumes, rules).await {
-            shared.report(report).await.map_err(|refusal| refusal.message)?;
-            // The actors have held back the hardware of their VMs too.
-            wake_all(shared);
-        }
+        let report = command(&capabilities, &shared.host, &shared.volumes).await;
+        shared.report(report).await.map_err(|refusal| refusal.message)?;
     }
 }
 

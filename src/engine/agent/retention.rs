@@ -41,7 +41,7 @@ async fn run(engine: &Engine, archive: &Archive) -> Result<(), String> {
     let (mut changes, mut backoff) = (engine.coalesced_changes(), RETRY_BACKOFF);
     loop {
         changes.mark_seen();
-        if !engine.state().rules().has_archive() || !engine.health().is_leading() {
+        if !engine.health().is_leading() {
             // A new leader notices its role at the next entry, such as the renewal of a lease.
             changes.changed().await?;
             continue;

@@ -1,8 +1,8 @@
 //! Verifies that replaying the log reaches the decisions of the original run.
 //!
 //! The watermark holds the hash of the records up to it and the digest of the decisions about them. Under the rules of
-//! the first release it has no digest, because that release must still be able to read it. Then the digests that
-//! lease renewals carry in the log are compared instead, which leaves the entries after the last renewal unchecked.
+//! the first release it has no digest. Then the digests that lease renewals carry in the log are compared instead,
+//! which leaves the entries after the last renewal unchecked.
 //! A single node may have no renewals, so recovery also compares its results with the audit trail.
 
 use super::divergence::RecentDigests;

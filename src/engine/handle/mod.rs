@@ -321,19 +321,14 @@ impl Engine {
         self.shared.snapshot_requested.notify_one();
     }
 
-    /// The newest state and, under the rules that have one, a copy of the history database at exactly that state.
-    pub async fn backup_source(&self) -> Result<(Arc<State>, Option<backup::DatabaseCopy>), Refusal> {
-        let state = self.state();
-        if !state.rules().has_archive() {
-            return Ok((state, None));
-        }
-        let upgraded = || Refusal::again("busy: the cluster has just been upgraded; open 'backup' again");
-        let archive = self.archive().ok_or_else(upgraded)?;
+    /// The newest state, and a copy of the history database at exactly that state.
+    pub async fn backup_source(&self) -> Result<(Arc<State>, backup::DatabaseCopy), Refusal> {
+        let archive = self.archive().ok_or_else(|| Refusal::fault("a worker has no history database"))?;
         let _slot = backup_slot(&self.shared.backup_copy_slots)?;
         let (state, file) = archive.export().await.map_err(|refusal| {
             Refusal::new(refusal.code, format!("cannot make a complete backup on this node: {}", refusal.message))
         })?;
-        Ok((state, Some(backup::DatabaseCopy { file, _slot })))
+        Ok((state, backup::DatabaseCopy { file, _slot }))
     }
 
     /// Streams a backup of a state; without `read_part`, one that lacks stored job input. Fails with EBUSY if too many

@@ -125,11 +125,6 @@ impl Devices {
         self.disks().find_map(|(found, chain)| (found == name).then_some(chain))
     }
 
-    /// The file that takes the writes to the first disk.
-    fn root_file(&self) -> Option<&Path> {
-        Some(&self.disk(ROOT_DISK)?.active)
-    }
-
     pub fn get(&self, name: &str) -> Option<&Device> {
         self.list.iter().find(|device| device.name == name)
     }
@@ -192,14 +187,17 @@ impl From<FirstLayout> for Devices {
     }
 }
 
-/// The fields after `devices` are those of older releases. A node that is rolled back needs three of them.
+/// The fields after `devices` are only read. They describe a guest that was started before rules 24.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredDevices {
     layout: u8,
     devices: Option<Vec<Device>>,
+    #[serde(skip_serializing)]
     disk: Option<PathBuf>,
+    #[serde(skip_serializing)]
     nic: Option<Nic>,
+    #[serde(skip_serializing)]
     seed: Option<PathBuf>,
     #[serde(skip_serializing)]
     layers: Vec<PathBuf>,
@@ -241,14 +239,7 @@ impl From<StoredDevices> for Devices {
 
 impl From<Devices> for StoredDevices {
     fn from(devices: Devices) -> StoredDevices {
-        StoredDevices {
-            disk: devices.root_file().map(Path::to_owned),
-            nic: devices.nic().cloned(),
-            seed: devices.seed().map(Path::to_owned),
-            layout: devices.layout,
-            devices: Some(devices.list),
-            ..StoredDevices::default()
-        }
+        StoredDevices { layout: devices.layout, devices: Some(devices.list), ..StoredDevices::default() }
     }
 }
 
@@ -273,7 +264,8 @@ mod tests {
             spec.boot,
             Boot::Kernel(KernelBoot { kernel: "/k".into(), initrd: "/i".into(), cmdline: "quiet".into() })
         );
-        assert_eq!((spec.devices.tap(), spec.devices.root_file()), (Some("t"), Some(Path::new("/disk"))));
+        assert_eq!(spec.devices.tap(), Some("t"));
+        assert_eq!(spec.devices.disk(ROOT_DISK).unwrap().active, Path::new("/disk"));
     }
 
     #[test]

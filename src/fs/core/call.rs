@@ -7,10 +7,10 @@ use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
 use super::table::{CallFile, RequestContext};
 use super::verbs;
 use super::warnings::{AcceptedWrite, Preview, take_preview, warning_lines};
-use blixard_engine_state::{Command, State};
+use blixard_engine_state::Command;
 use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_text::Refusal;
 use blixard_text::attrs::AttrLine;
-use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::task::coop::unconstrained;
@@ -30,21 +30,10 @@ pub(super) fn open(
     file: &'static CallFile,
     mode: OpenMode,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    if mode.write && file.is_recorded {
-        check_supported(request.state, "write to ctl")?;
-    }
     let open = OpenContext::of(request);
     let usage = [&verbs::usage(file.verbs), USAGE_FOOTER].concat().into();
     let replies = ReplyQueue::new(&open, mode, ReadSize::Available, usage);
     Ok(Arc::new(CallHandle { open, file, replies }))
-}
-
-pub(super) fn check_supported(state: &State, remedy: &str) -> Result<(), Refusal> {
-    if !state.rules().has_calls() {
-        let message = format!("call is not supported until every node is upgraded; {remedy}");
-        return Err(Refusal::new(Code::Unsupported, message));
-    }
-    Ok(())
 }
 
 impl Handle for CallHandle {

@@ -1,6 +1,5 @@
 //! The handle of a kind's `new` file: write attributes, then read the reply from the same open.
 
-use super::call::check_supported;
 use super::handles::{OpenContext, submit, submit_call, with_line_number};
 use super::reply_buffer::ReplyBuffer;
 use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
@@ -109,7 +108,6 @@ async fn create(open: &OpenContext, kind: &KindTable, numbered: Vec<(usize, Comm
     let commands = Vec::from_iter(numbered.iter().map(|(_, command)| command.clone()));
     let before = open.server.engine().state();
     let (replies, work) = if has_fork(&numbered) {
-        open.record_error(check_supported(&before, "fork without reply=call"))?;
         let (replies, call) = submit_call(open, numbered).await?;
         (replies, Work::Forks(call))
     } else {

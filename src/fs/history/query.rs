@@ -130,9 +130,6 @@ impl Execution {
 
     async fn run(&self, open: &OpenContext, format: Format) -> Result<Output, Refusal> {
         let viewer = row_filter(open)?;
-        if !open.server.state().rules().has_archive() {
-            return Err(Refusal::new(Code::Unsupported, "not supported until every node has been upgraded"));
-        }
         let query = Query { sql: blixard_text::decode(&self.sql)?.into_owned(), viewer: viewer.clone() };
         if let Some(warning) = sql::warning(&query.sql) {
             open.record_unreturned(Refusal::invalid(format!("warning: {warning}")));

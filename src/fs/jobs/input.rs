@@ -9,7 +9,7 @@ use crate::core::commit::{self, End, Progress, Sink, WriteError};
 use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use blixard_engine_services::inputs::{InputRead, read_input};
-use blixard_engine_state::{Command, Conditions, InputMode, InputStep, JobId, JobVerb, State, TAIL_BYTES_MAX};
+use blixard_engine_state::{Command, InputMode, InputStep, JobId, TAIL_BYTES_MAX};
 use blixard_fs_tree::{Completion, Handle, OpenMode};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
@@ -77,23 +77,15 @@ impl InputFile {
     async fn write(&self, data: &[u8]) -> Result<(), Refusal> {
         let server = &self.open.server;
         let job = self.job();
-        let fits_tail =
-            |state: &State| state.jobs.input(job).is_none_or(|tail| tail.len() + data.len() as u64 <= TAIL_BYTES_MAX);
-        let (has_rules, fits_tail) = (server.state().rules().stores_job_input(), fits_tail(&server.state()));
-        let store = server.input_store().filter(|_| has_rules);
+        let store = server.input_store();
         let limit = if store.is_some() { STORED_WRITE_BYTES_MAX } else { LOGGED_WRITE_BYTES_MAX };
         if data.len() > limit {
             let message = format!("invalid write: {} bytes exceed the limit of {limit} per write", data.len());
             return Err(Refusal::invalid(message));
         }
-        let Some(store) = store else {
-            let logged = self.write_to_log(data).await;
-            if !has_rules && !fits_tail && logged.as_ref().is_err_and(|refusal| refusal.code == Code::NoSpace) {
-                // The older rules cannot fail a job, but it must not wait for the rest for ever.
-                self.stop_job(Command::Job { job, verb: JobVerb::Cancel, conditions: Conditions::default() }).await;
-            }
-            return logged;
-        };
+        let Some(store) = store else { return self.write_to_log(data).await };
+        let fits_tail =
+            server.state().jobs.input(job).is_none_or(|tail| tail.len() + data.len() as u64 <= TAIL_BYTES_MAX);
         if fits_tail && data.len() <= LOGGED_WRITE_BYTES_MAX {
             match self.write_to_log(data).await {
                 // The store may have room when the quota for tails has none.

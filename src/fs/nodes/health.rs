@@ -44,7 +44,6 @@ pub(super) fn text(request: &RequestContext<'_>) -> Result<String, Refusal> {
         None => text.line(&part.to_string(), HealthState::Healthy),
     };
     let text = match health {
-        HealthState::Unknown if is_live(request, node) => text.line("reason", "upgrade every node first"),
         HealthState::Unknown => text.line("reason", format!("it is {}", absence(request, node))),
         _ => NodePart::ALL.iter().fold(text, part_line),
     };

@@ -133,23 +133,19 @@ fn accept(given: &Attributes<'_>) -> Result<TofuVerb, Refusal> {
     change.map(TofuVerb::Accept).ok_or_else(|| Refusal::invalid("invalid accept: give change=lineage or change=serial"))
 }
 
-/// Under older rules the id is ignored, and any lock refuses the change.
-fn held_lock(request: &RequestContext<'_>, given: &Attributes<'_>) -> Option<String> {
-    given.text("lock").filter(|id| !id.is_empty() && request.state.rules().checks_lock_on_rollback()).map(str::to_owned)
+fn held_lock(given: &Attributes<'_>) -> Option<String> {
+    given.text("lock").filter(|id| !id.is_empty()).map(str::to_owned)
 }
 
 fn clear(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<Command, Refusal> {
-    on_workspace(
-        request,
-        held_lock(request, given).map_or(TofuVerb::DeleteState, |lock| TofuVerb::DeleteLocked { lock }),
-    )
+    on_workspace(request, held_lock(given).map_or(TofuVerb::DeleteState, |lock| TofuVerb::DeleteLocked { lock }))
 }
 
 fn rollback(request: &RequestContext<'_>, given: &Attributes<'_>) -> Result<DeferredCommand, Refusal> {
     let missing = || Refusal::invalid("invalid rollback: give serial=N, with a serial from history/list");
     let serial = given.text("serial").ok_or_else(missing)?.to_owned();
     let (open, name) = (OpenContext::of(request), workspace(request)?.name.clone());
-    let lock = held_lock(request, given);
+    let lock = held_lock(given);
     Ok(Box::pin(async move { stage_rollback(&open, &name, &serial, lock).await }))
 }
 

@@ -99,7 +99,7 @@ pub(super) fn verb(
 }
 
 /// Parses the verb `set`.
-pub(crate) fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
+pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     let mut changes = SpecChanges { owner: attributes.parsed("owner", parse_name)?, ..SpecChanges::default() };
     let added = attributes.text("disk").and_then(|text| text.strip_prefix('+'));
     let mut attrs = attributes.all().to_vec();
@@ -108,9 +108,6 @@ pub(crate) fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> 
     }
     changes.parse(&attrs)?;
     changes.parse_list_edits(&attrs)?;
-    if !request.state.rules().compares_removed_values() {
-        changes.ignore_removed_values();
-    }
     changes.added_disk_bytes = changes.disk_bytes.take_if(|_| added.is_some());
     // An empty name removes the VM's name.
     let name = attributes.parsed("name", |text| if text.is_empty() { Ok(String::new()) } else { parse_name(text) })?;
@@ -147,7 +144,7 @@ pub(super) fn unset(request: &RequestContext<'_>, attributes: &Attributes<'_>) -
         };
         words.push(Attr { value, ..name.clone() });
     }
-    set(request, &Attributes::new(&words, UNSETTABLE, "unset")?)
+    set(&Attributes::new(&words, UNSETTABLE, "unset")?)
 }
 
 /// Parses the verb `address`.

@@ -25,9 +25,7 @@ pub(crate) fn checked(request: &RequestContext<'_>, mut command: Command) -> Res
     let is_local = node.map_or(state.nodes.iter().len() == 1, |node| node == request.server.node());
     for forward in forwards {
         // Only the other family's wildcard is stored, for the warning in `status`.
-        if !state.rules().keeps_wildcard_addresses()
-            || forward.wildcard().is_some_and(|any| any.is_ipv4() == network.is_ipv4())
-        {
+        if forward.wildcard().is_some_and(|any| any.is_ipv4() == network.is_ipv4()) {
             forward.address = forward.only_address();
         }
         if let Some(ports) = request.server.host().ports() {

@@ -46,9 +46,7 @@ pub(super) fn record(open: &OpenContext, session: Session) -> Result<(), Refusal
         recent.insert(key, Instant::now());
     }
     blixard_util::info!(%vm, user = open.caller.user, ?session, "started a session");
-    if open.server.state().rules().records_sessions()
-        && let Ok(slot) = log.pending.clone().try_acquire_owned()
-    {
+    if let Ok(slot) = log.pending.clone().try_acquire_owned() {
         let open = open.clone();
         let task = RECORD.spawn(async move {
             commit(&open, Command::VmSession { vm, session }).await;

@@ -65,7 +65,7 @@ pub(super) static VERBS: &[Verb] = &[
         help: "change attributes; image, cpus and memory take effect at the next start; a list also takes += and -=; \
                owner= is for admins",
         action: VerbAction::WithLists(|request, attributes| {
-            publish::checked(request, verb(request, attributes, attrs::set(request, attributes)?)?)
+            publish::checked(request, verb(request, attributes, attrs::set(attributes)?)?)
         }),
     },
     Verb {

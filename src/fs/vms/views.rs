@@ -119,7 +119,7 @@ fn add_operations(view: &mut view::Vm, state: &State, vm: &Vm) {
     view.update = owned(operations.update().map(update::Update::describe_phase));
     view.update_error = operations.last_outcomes().update_failure.as_ref().map(|failure| failure.reason.to_string());
     view.update_fallback = update::fallback(vm, state.rules()).map(|snapshot| snapshot.name.to_string());
-    if let Some(way_back) = version::way_back(vm).filter(|_| state.rules().records_versions()) {
+    if let Some(way_back) = version::way_back(vm) {
         view.rollback_to = (!way_back.is_taken).then(|| way_back.snapshot.name.to_string());
         for (other, snapshot) in update::predecessors::taken_with(state, vm, way_back.snapshot.id) {
             view.update_snapshots.push(format!("{}/{}", other.label(), snapshot.name));

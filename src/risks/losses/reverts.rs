@@ -40,9 +40,6 @@ pub(super) fn reverted_volumes(write: &Write<'_>) -> Vec<Warning> {
     let pronoun = if volumes.len() == 1 { "it has" } else { "they have" };
     let since = minute(write.before.clocks.wall().wall_ms(snapshot.created.millis()));
     let cause = format!("this also reverts {}, and discards what {pronoun} got since {since}", named(write, &volumes));
-    if !write.before.rules().takes_safety_snapshots() {
-        return vec![Warning::without_remedy(cause)];
-    }
     vec![Warning::new(cause, safety(write, vm, snapshot).clause())]
 }
 
@@ -142,7 +139,7 @@ fn reverted<'a>(write: &Write<'a>, vm: &'a Vm, snapshot: &Snapshot) -> Vec<&'a N
 }
 
 fn safety<'a>(write: &Write<'a>, old: &Vm, target: &Snapshot) -> Safety<'a> {
-    if !write.before.rules().takes_safety_snapshots() || !write.before.reverts_protected_data(old, target.id) {
+    if !write.before.reverts_protected_data(old, target.id) {
         return Safety::NotDue;
     }
     let Some((new, _)) = write.applied_vm_verb() else { return Safety::Deferred };

@@ -18,9 +18,6 @@ pub(super) fn applied_settings(write: &Write<'_>) -> Vec<Warning> {
     if !texts::is_updating(new) || options.takes_settings {
         return Vec::new();
     }
-    if !write.before.rules().records_versions() {
-        return Vec::from_iter(texts::update_with_settings(write.before, old).map(Warning::without_remedy));
-    }
     let running = VmSpec { image: old.spec.image.clone(), ..old.effective_spec().clone() };
     let Some(pending) = running.pending_changes(&old.spec, write.before.rules()) else { return Vec::new() };
     vec![Warning::without_remedy(format!("the update of {} also applies {pending}", old.label()))]
@@ -28,10 +25,7 @@ pub(super) fn applied_settings(write: &Write<'_>) -> Vec<Warning> {
 
 pub(super) fn pending_settings(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, VmVerb::Update { .. })) = write.applied_vm_verb() else { return Vec::new() };
-    if texts::is_updating(vm)
-        || !write.after.rules().records_versions()
-        || !version::has_untried_settings(vm, write.after)
-    {
+    if texts::is_updating(vm) || !version::has_untried_settings(vm, write.after) {
         return Vec::new();
     }
     let name = vm.label();
@@ -44,13 +38,12 @@ pub(super) fn pending_settings(write: &Write<'_>) -> Vec<Warning> {
 
 pub(super) fn earlier_failure(write: &Write<'_>) -> Vec<Warning> {
     let Some((vm, VmVerb::Update { .. })) = write.applied_vm_verb() else { return Vec::new() };
-    let rules = write.after.rules();
-    if !rules.records_versions() || version::way_back(vm).is_none() {
+    if version::way_back(vm).is_none() {
         return Vec::from_iter(texts::failed_update(vm).map(Warning::without_remedy));
     }
     let has_recovered = texts::is_updating(vm) || vm.health() == Some(HealthState::Healthy);
     let Some(failure) = &vm.operations.last_outcomes().update_failure else { return Vec::new() };
-    if has_recovered || fallback(vm, rules).is_none() {
+    if has_recovered || fallback(vm, write.after.rules()).is_none() {
         return Vec::new();
     }
     vec![Warning::new(

@@ -26,13 +26,12 @@ pub(super) fn not_private(state: &State) -> Option<Warning> {
     }
     Some(Warning::new(
         "anyone who can connect can read consoles and the environment, input and output of jobs",
-        "write 'set private=yes' to ctl once every node is upgraded",
+        "write 'set private=yes' to ctl",
     ))
 }
 
 pub(super) fn unexported_key(state: &State) -> Option<Warning> {
-    // Older rules cannot record an export, so the risk would never end.
-    if !state.rules().derives_call_warnings() || state.unexported_keys().is_empty() {
+    if state.unexported_keys().is_empty() {
         return None;
     }
     Some(Warning::new(

@@ -59,9 +59,9 @@ pub(super) fn same_host(state: &State, plan: &Plan) -> Option<Warning> {
     Some(Warning::new(cause, "add a plan on another node"))
 }
 
-pub(super) fn frequent_upkeep(state: &State, plan: &Plan) -> Option<Warning> {
+pub(super) fn frequent_upkeep(_state: &State, plan: &Plan) -> Option<Warning> {
     let period_ms = plan.period_ms()?;
-    if period_ms >= FREQUENT_MS || !plan.spec.upkeep_every.is_empty() || !state.rules().saves_in_rounds() {
+    if period_ms >= FREQUENT_MS || !plan.spec.upkeep_every.is_empty() {
         return None;
     }
     Some(Warning::new(

@@ -97,12 +97,7 @@ impl Runner {
 
     async fn stop_vm(&self, user: &str, vm: VmId, limit: Duration) -> Result<(), Refusal> {
         // A plain stop would only suspend a sleeper, whose guest has yet to flush its volumes.
-        let verb = if self.engine.state().rules().has_calls() {
-            VmVerb::ShutDown { grace_ms: None }
-        } else {
-            VmVerb::Stop { grace_ms: None }
-        };
-        self.submit(user, vm, verb).await?;
+        self.submit(user, vm, VmVerb::ShutDown { grace_ms: None }).await?;
         let stopped = until(&self.engine, || !self.holds(vm, uses_disks));
         tokio::time::timeout(limit, stopped).await.map_err(|_| Refusal::timed_out("timed out waiting for its node"))
     }

@@ -219,8 +219,6 @@ impl Runner {
                     (Ok(PlanReport::Ended { error }), _) => {
                         return error.map_or(Ok(text), |error| Err(io::Error::other(error)));
                     }
-                    (Ok(PlanReport::Warnings(_)), _) if !self.engine.state().rules().reports_plan_warnings() => {}
-                    (Ok(PlanReport::UpkeepDone), _) if !self.engine.state().rules().saves_in_rounds() => {}
                     (Ok(progress), Purpose::Run(task, run)) => self.report(plan, (task, run), progress).await,
                     (_, Purpose::Round) if serde_json::from_str::<SaveOutcome>(&line).is_ok() => text = line,
                     (_, Purpose::Run(..) | Purpose::Round) => {

@@ -107,12 +107,7 @@ impl Runner {
     }
 
     async fn report_save(&self, plan: &Plan, vm: VmId, round: Round, error: Option<String>) {
-        let has_rounds = self.engine.state().rules().saves_in_rounds();
-        let report = if has_rounds {
-            PlanReport::SavedInRound { vm, requested_ms: round.requested_ms, error }
-        } else {
-            PlanReport::Saved { vm, error }
-        };
+        let report = PlanReport::SavedInRound { vm, requested_ms: round.requested_ms, error };
         self.report(plan, (Task::Backup, round.id), report).await;
     }
 

@@ -115,7 +115,6 @@ async fn order(
     let mut issued = certificates.seal(name, issuer.clone(), pem).await?;
     if let Some(old) = &record.issued
         && old.issuer == *issuer
-        && state.rules().records_renewal_information()
     {
         issued.first_from_ms = Some(old.first_from_ms.unwrap_or(old.from_ms));
     }

@@ -13,7 +13,7 @@ pub(crate) use relay::Relay;
 use crate::ServeError;
 use crate::tasks::{start_once, start_vital};
 use blixard_config::Config;
-use blixard_engine::{Engine, report, until};
+use blixard_engine::{Engine, report};
 use blixard_engine_agent::{Agent, GuestConnection, IngressSockets};
 use blixard_engine_hypervisor::Channel;
 use blixard_engine_state::ingress::{IngressReport, Listener, Site};
@@ -119,7 +119,6 @@ impl Ingress {
 
     async fn keep_certificates(self: Arc<Ingress>) -> Result<(), String> {
         let engine = &self.engine;
-        until(engine, || engine.state().rules().has_gateway()).await;
         if engine.state().ingress.listeners.get(&self.node).cloned().unwrap_or_default() != self.listener {
             let command = Command::Ingress(IngressReport::Listener(self.listener.clone()));
             report(engine, &[command]).await.map_err(|refusal| refusal.message)?;

@@ -1,7 +1,7 @@
 //! `history/`: queries through the tree, on a real database and in real processes.
 
 use super::harness::{Cluster, blocks, read_all, resolve, write};
-use blixard::engine::state::rules::RULES_HISTORY;
+use blixard::engine::state::ENTRY_FORMAT;
 use blixard::engine::storage::archive::{Archive, ArchiveOptions, SqliteStore};
 use blixard::engine::{EngineArchive, EngineOptions};
 use blixard::fs::tree::{Handle, OpenMode};
@@ -22,7 +22,7 @@ async fn populated() -> (Cluster, TempDir) {
     let store = SqliteStore::new(directory.path()).with_query_program(env!("CARGO_BIN_EXE_blixard").into());
     let archive = Archive::start(ArchiveOptions { store: Arc::new(store), ..ArchiveOptions::default() });
     let options = EngineOptions { archive: EngineArchive::Given(archive), ..EngineOptions::default() };
-    let cluster = Cluster::with_options(RULES_HISTORY, options).await;
+    let cluster = Cluster::with_options(ENTRY_FORMAT, options).await;
     for uid in [ROOT, ANN] {
         cluster.write_as(&cluster.caller(uid), "vms/new", "image=tiny memory=64M").await.unwrap();
     }
@@ -112,10 +112,4 @@ async fn a_query_that_runs_out_of_memory_fails_alone() {
     assert!(refusal.code == Code::NoSpace && refusal.message.contains("MiB of memory"), "{refusal}");
     cluster.write_as(&cluster.caller(ANN), "vms/new", "image=tiny memory=64M").await.unwrap();
     assert_eq!(ask(&*file, VM_EVENTS).await.unwrap(), "user,object\nann,vms/2\nann,vms/3\n");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn queries_wait_for_the_upgrade_of_all_nodes() {
-    let cluster = Cluster::with_rules(RULES_HISTORY - 1).await;
-    assert_eq!(ask(&*open(&cluster, ROOT).unwrap(), "select 1").await.unwrap_err().code, Code::Unsupported);
 }

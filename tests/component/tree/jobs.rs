@@ -158,21 +158,6 @@ async fn close_after_a_failed_write_does_not_end_the_input() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn older_rules_keep_the_small_input_limit_and_cancel_the_job() {
-    let cluster = Cluster::with_rules(blixard::engine::state::rules::RULES_DISK_IMAGES).await;
-    cluster.write("jobs/new", "cmd=cat in=open").await.unwrap();
-    let writer = cluster.server.open(&cluster.caller(0), cluster.find("jobs/1/in").unwrap(), WRITE).unwrap().handle;
-    for _ in 0..8 {
-        resolve(writer.write(0, vec![0; 128 << 10].into())).await.unwrap();
-    }
-    let refusal = resolve(writer.write(0, "x".into())).await.unwrap_err();
-    assert_eq!(refusal.code, blixard::text::Code::NoSpace);
-    assert!(refusal.message.contains("1024 KiB until every node is upgraded"), "{refusal}");
-    let job = cluster.engine.state().jobs.get(JobId(1)).cloned().unwrap();
-    assert!(job.state.is_final() || job.stop_reason.is_some(), "{job:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn input_defaults_to_open_if_new_is_opened_read_write() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd=cat").await.unwrap();

@@ -1,7 +1,7 @@
 //! The names of `env=`, and edits of lists.
 
 use super::harness::Cluster;
-use blixard::engine::state::rules::{RULES_CALLS, RULES_VOLUME_LIFECYCLE};
+use blixard::engine::state::rules::RULES_VOLUME_LIFECYCLE;
 use blixard::text::Code;
 
 const WRITES: [(&str, &str); 3] = [
@@ -39,12 +39,4 @@ async fn a_line_may_edit_a_list_twice_and_a_removal_compares_the_value() {
     cluster.write("vms/1/ctl", "set tags+=a tags+=b").await.unwrap();
     assert_eq!(cluster.write("vms/1/ctl", "set env-=A=999").await.unwrap_err().code, Code::NotFound);
     assert!(cluster.read("vms/1/spec").await.contains("tags=a,b env='A=3'"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_removal_with_a_value_works_during_an_upgrade() {
-    let cluster = Cluster::with_rules(RULES_CALLS).await;
-    cluster.create_vm("image=tiny env=A=3").await;
-    cluster.write("vms/1/ctl", "set env-=A=3").await.unwrap();
-    assert!(!cluster.read("vms/1/spec").await.contains("env="));
 }

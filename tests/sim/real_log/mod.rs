@@ -43,7 +43,6 @@ pub fn run(seed: u64, scenario: Scenario, printed: bool) -> Report {
         [members, 0, SPARES],
         printed,
         WorldConfig {
-            rules: blixard::engine::state::ENTRY_FORMAT,
             memory_bytes: 0,
             is_large: false,
             resident_jobs: None,

@@ -35,7 +35,7 @@ pub(super) async fn report_changes(engine: &Engine, node: NodeId) {
     let reported = state.clocks.report_of(node);
     let current = next_report(reported, skew);
     let is_idle = state.nodes.iter().len() == 1 && skew.own_ms.saturating_sub(state.now().millis()) > IDLE_MS_MAX;
-    if !state.rules().reports_clocks() || (current == reported && !is_idle) {
+    if current == reported && !is_idle {
         return;
     }
     drop(state);

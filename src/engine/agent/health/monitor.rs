@@ -109,7 +109,7 @@ impl Monitors {
     async fn report_news(&self, vm: &Vm, reporter: &mut Reporter, round: Round) {
         let Some(current) = self.current(vm) else { return };
         let logged = current.power.last_health().cloned().unwrap_or_default();
-        let Some(report) = reporter.news(&logged, round, self.engine.state().rules()) else { return };
+        let Some(report) = reporter.news(&logged, round) else { return };
         // After a refusal, either this generation has ended or the next round tries again.
         if self.report(vm, report.clone()).await.is_ok() {
             reporter.record(report);

@@ -57,7 +57,7 @@ pub(super) async fn run(parts: Arc<NodeParts>, options: HealthOptions) -> Result
             // The problems of the daemon's previous run are replaced at once.
             let is_outdated = std::mem::take(&mut is_first_scan) && problems != reported;
             let has_changed = has_worse(&problems, reported) || has_other_network_problem(&problems, reported);
-            state.rules().has_node_health() && (is_outdated || has_changed || better_scans >= RECOVERY_SCANS)
+            is_outdated || has_changed || better_scans >= RECOVERY_SCANS
         };
         if is_due {
             better_scans = 0;
@@ -112,22 +112,15 @@ fn disk_problem(parts: &NodeParts, storage: &Finding) -> Option<NodeProblem> {
         return Some(NodeProblem::new(NodePart::Disk, state, &reason));
     }
     let (state, reason) = storage.as_ref()?;
-    let on_shared_storage = parts.engine.state().rules().marks_shared_storage_problems();
-    Some(NodeProblem { on_shared_storage, ..NodeProblem::new(NodePart::Disk, *state, reason) })
+    Some(NodeProblem { on_shared_storage: true, ..NodeProblem::new(NodePart::Disk, *state, reason) })
 }
 
 fn scan_gateway(parts: &NodeParts) -> Finding {
-    if !parts.engine.state().rules().reports_network_health() {
-        return None;
-    }
     Some((HealthState::Degraded, parts.gateway.warning()?))
 }
 
 /// The node still takes VMs, because many need no network, and its administrator may mend it at any moment.
 fn scan_network(parts: &NodeParts) -> Finding {
-    if !parts.engine.state().rules().reports_network_health() {
-        return None;
-    }
     Some((HealthState::Degraded, parts.network.problems.borrow().clone()?))
 }
 
@@ -149,8 +142,7 @@ async fn scan_shared_storage(parts: &NodeParts) -> Finding {
 
 /// A node without its archive still votes and runs guests, so it is only degraded.
 fn scan_archive(parts: &NodeParts) -> Finding {
-    let archive = parts.engine.archive().filter(|_| parts.engine.state().rules().has_archive())?;
-    Some((HealthState::Degraded, archive.status().condition.fault()?))
+    Some((HealthState::Degraded, parts.engine.archive()?.status().condition.fault()?))
 }
 
 /// The limits are those at which the daemon refuses work, as in `blixard doctor`.

@@ -1,7 +1,6 @@
 //! Chooses which results of a VM's checks go to the log, so that it does not get an entry for each round. Pure.
 
 use super::machine::Input;
-use blixard_engine_state::rules::Rules;
 use blixard_engine_state::vm::VmHealth;
 use blixard_engine_state::{HealthState, VmReport};
 use blixard_text::duration;
@@ -31,13 +30,13 @@ impl Reporter {
     }
 
     /// The report of this round, if the log lacks its result.
-    pub(super) fn news(&mut self, logged: &VmHealth, round: Round, rules: Rules) -> Option<VmReport> {
+    pub(super) fn news(&mut self, logged: &VmHealth, round: Round) -> Option<VmReport> {
         let Round { input, mut reason, state } = round;
         if input == Input::Passed {
             self.unmet_grace_ms = None;
         }
         if state == HealthState::Unknown {
-            return self.news_while_unknown(logged, input, reason, rules);
+            return self.news_while_unknown(logged, input, reason);
         }
         // Another reason for the same state is no news.
         if state == logged.state {
@@ -49,7 +48,7 @@ impl Reporter {
         Some(VmReport::Health { state, reason })
     }
 
-    fn news_while_unknown(&self, logged: &VmHealth, input: Input, reason: String, rules: Rules) -> Option<VmReport> {
+    fn news_while_unknown(&self, logged: &VmHealth, input: Input, reason: String) -> Option<VmReport> {
         let unknown = |reason| VmReport::Health { state: HealthState::Unknown, reason };
         let has_reason = logged.state == HealthState::Unknown && !logged.reason.is_empty();
         // A pause or a reset of the guest voids what was reported.
@@ -58,7 +57,7 @@ impl Reporter {
         if input == Input::Unavailable {
             return (!shows_unavailable).then(|| unknown(reason));
         }
-        let may_report = rules.reports_early_check_failures() && self.early_failures < EARLY_FAILURES_MAX;
+        let may_report = self.early_failures < EARLY_FAILURES_MAX;
         if input != Input::Passed && logged.state == HealthState::Unknown && may_report {
             let failure = VmReport::EarlyCheckFailure { reason };
             return (shown != Some(&failure)).then_some(failure);
@@ -82,16 +81,15 @@ mod tests {
     use super::super::machine::HealthMachine;
     use super::*;
     use Input::{Failed, FailedInGrace, Passed, Unavailable};
-    use blixard_engine_state::rules::{RULES_RISKS, RULES_SWEEPS};
 
     /// The reports of these rounds after a boot, with `check-rise=2 check-fall=2`.
-    fn reports(rules: u8, rounds: &[(Input, &str)]) -> Vec<String> {
+    fn reports(rounds: &[(Input, &str)]) -> Vec<String> {
         let (mut reporter, mut machine) =
             (Reporter::new(Some(120_000)), HealthMachine::new(HealthState::Unknown, 2, 2));
         let (mut logged, mut lines) = (VmHealth::default(), Vec::new());
         for (input, reason) in rounds.iter().copied() {
             let round = Round { input, reason: reason.to_owned(), state: machine.step(input) };
-            let Some(report) = reporter.news(&logged, round, Rules::new(rules)) else { continue };
+            let Some(report) = reporter.news(&logged, round) else { continue };
             let (word, state, reason) = match &report {
                 VmReport::Health { state, reason } => (state.to_string(), *state, reason),
                 VmReport::EarlyCheckFailure { reason } => ("early".to_owned(), logged.state, reason),
@@ -108,17 +106,16 @@ mod tests {
     fn an_early_failure_is_reported_when_it_changes() {
         let (refused, busy, passed) = ((FailedInGrace, "refused"), (FailedInGrace, "503"), (Passed, ""));
         let rounds = [refused, refused, busy, passed, busy, passed, passed, passed];
-        assert_eq!(reports(RULES_RISKS, &rounds), ["early: refused", "early: 503", "healthy: "]);
-        assert_eq!(reports(RULES_SWEEPS, &rounds), ["healthy: "]);
-        assert_eq!(reports(RULES_RISKS, &[refused, busy].repeat(50)).len(), EARLY_FAILURES_MAX as usize);
+        assert_eq!(reports(&rounds), ["early: refused", "early: 503", "healthy: "]);
+        assert_eq!(reports(&[refused, busy].repeat(50)).len(), EARLY_FAILURES_MAX as usize);
     }
 
     #[test]
     fn only_a_start_that_has_never_passed_names_the_grace() {
         let failed = (Failed, "refused");
-        let slow = reports(RULES_SWEEPS, &[(FailedInGrace, "refused"), failed, failed, failed]);
-        assert_eq!(slow, ["unhealthy: refused; if it starts slowly, raise check-grace= above 2m"]);
-        assert_eq!(reports(RULES_SWEEPS, &[(Passed, ""), failed, failed]), ["unhealthy: refused"]);
+        let slow = reports(&[(FailedInGrace, "refused"), failed, failed, failed]);
+        assert_eq!(slow, ["early: refused", "unhealthy: refused; if it starts slowly, raise check-grace= above 2m"]);
+        assert_eq!(reports(&[(Passed, ""), failed, failed]), ["early: refused", "unhealthy: refused"]);
     }
 
     #[test]
@@ -126,7 +123,6 @@ mod tests {
         let (refused, down) = ((FailedInGrace, "refused"), (Unavailable, "no bridge"));
         let rounds = [refused, down, down, refused, down, (Passed, "")];
         let expected = ["early: refused", "unknown: no bridge", "early: refused", "unknown: no bridge", "unknown: "];
-        assert_eq!(reports(RULES_RISKS, &rounds), expected);
-        assert_eq!(reports(RULES_SWEEPS, &rounds), ["unknown: no bridge", "unknown: "].repeat(2));
+        assert_eq!(reports(&rounds), expected);
     }
 }

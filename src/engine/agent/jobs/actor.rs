@@ -83,12 +83,8 @@ impl JobActor {
     async fn reconcile(&self) -> Result<PassOutcome, String> {
         let state = self.shared.engine.state();
         let (summary, resident) = (state.jobs.summary(self.id), state.jobs.get(self.id).cloned());
-        // After a rollback, an older release could not remove saved output.
-        let saves_output = state.rules().keeps_earlier_attempts();
         drop(state);
-        if saves_output {
-            self.keep_output_of(summary.map_or(0..0, JobSummary::earlier_attempts)).await?;
-        }
+        self.keep_output_of(summary.map_or(0..0, JobSummary::earlier_attempts)).await?;
         remove_attempts(&self.shared.adapters, self.id, self.shared.attempt_to_keep(summary)).await?;
         match (summary, resident) {
             (Some(summary), Some(job)) if self.shared.is_active_here(summary) => self.run_attempt(&job).await,
@@ -312,9 +308,6 @@ impl JobActor {
         if exit.outcome == AttemptOutcome::Cancelled && !self.is_cancel_requested() {
             // A previous run cancelled it, because it did not confirm its start in time.
             return JobReport::Lost { message: "its node killed it, not knowing whether it had started".to_owned() };
-        }
-        if !self.shared.engine.state().rules().counts_killed_processes() {
-            return exit_report(AttemptExit { leftover_processes: 0, oom_kills: 0, ..exit });
         }
         exit_report(exit)
     }

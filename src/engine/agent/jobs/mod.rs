@@ -321,18 +321,17 @@ impl JobRunner {
     }
 }
 
-/// Reports this node's adapters if the state differs. Skipped while the cluster's entry format is too old for the
-/// command.
+/// Reports this node's adapters if the state differs.
 async fn report_adapters(shared: &JobsShared, state: &State) {
     let AdapterAvailability { adapters, broken } = shared.adapters.watch_availability().borrow().clone();
     let is_current = state.nodes.get(shared.node).is_none_or(|node| {
         let known = node.offers.broken.iter().map(|known| &known.adapter);
         node.offers.adapters == adapters && known.eq(broken.iter().map(|(adapter, _)| adapter))
     });
-    let command = Command::NodeAdapters { adapters, broken };
-    if is_current || state.nodes.entry_format() < command.since() {
+    if is_current {
         return;
     }
+    let command = Command::NodeAdapters { adapters, broken };
     if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
         blixard_util::warn!(%refusal, "cannot report this node's adapters yet");
     }

@@ -44,21 +44,15 @@ impl StagedInputs {
 /// Opens the attempt's archive, after writing it if necessary.
 pub(super) async fn stage(shared: &JobsShared, job: &Job, run_dir: &Path) -> Result<(File, Contents), FeedError> {
     let path = run_dir.join(INPUT_ARCHIVE);
-    // After a rollback, an older release must find all of the job's files in one place, and the input as it was sent.
-    let is_kept = shared.engine.state().rules().shares_unchanged_job_files();
     let last_archive = shared.staged_inputs.of(job.input_holder(), &shared.engine.state());
     let mut last_archive = last_archive.lock().await;
     if !path.exists() && !link_to_existing(shared, job, last_archive.as_deref(), &path) {
         let received = receive(shared, job, run_dir).await?;
         let (job, run_dir) = (job.clone(), run_dir.to_owned());
-        blocking::run(move || finish(received, &job, &run_dir, is_kept)).await.map_err(FeedError::Unavailable)??;
+        blocking::run(move || finish(received, &job, &run_dir)).await.map_err(FeedError::Unavailable)??;
     }
     let file = File::open(&path)?;
-    if is_kept {
-        *last_archive = Some(path);
-    } else {
-        std::fs::remove_file(&path)?;
-    }
+    *last_archive = Some(path);
     drop(last_archive);
     let inspected = blocking::run(move || archive::inspect(&file).map(|contents| (file, contents))).await;
     Ok(inspected.map_err(FeedError::Unavailable)??)
@@ -82,7 +76,7 @@ fn link_to_existing(shared: &JobsShared, job: &Job, last: Option<&Path>, path: &
 }
 
 /// Checks the archive, and gives it its name.
-fn finish(mut staged: NamedTempFile, job: &Job, run_dir: &Path, may_fill: bool) -> Result<(), FeedError> {
+fn finish(mut staged: NamedTempFile, job: &Job, run_dir: &Path) -> Result<(), FeedError> {
     let (contents, disk_bytes) = (archive::inspect(staged.as_file())?, job.spec.disk_bytes);
     // A job in an existing VM uses that VM's disk.
     let needed_bytes = contents.bytes.max(contents.end.saturating_sub(HEADERS_BYTES_MAX));
@@ -93,7 +87,7 @@ fn finish(mut staged: NamedTempFile, job: &Job, run_dir: &Path, may_fill: bool) 
     staged.as_file().set_len(contents.end + 2 * BLOCK_BYTES)?;
     // The image's tar may be GNU's, which keeps holes. So they must not take the room for the job's results.
     let may_have_busybox = job.spec.image.is_some() || job.spec.vm.is_some();
-    if may_fill && contents.has_sparse_files && may_have_busybox && contents.filled_bytes <= disk_bytes / 2 {
+    if contents.has_sparse_files && may_have_busybox && contents.filled_bytes <= disk_bytes / 2 {
         let filled = NamedTempFile::new_in(run_dir)?;
         check_free_space(filled.as_file(), contents.filled_bytes)?;
         archive::fill_holes(staged.as_file(), filled.as_file()).map_err(ArchiveError::Incomplete)?;

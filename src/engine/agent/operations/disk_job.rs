@@ -189,10 +189,9 @@ impl JobRun<'_> {
         blixard_util::debug!(vm = %self.vm.id, step = "flush and pause of the guest", "done");
         let (stored_bytes, _) = self.take_snapshot(root, disks, id).await?;
         blixard_util::debug!(vm = %self.vm.id, step = "snapshot of the disks", "done");
-        let rules = self.volumes.engine.state().rules();
         let memory = match guest {
             Some((instance, hardware)) => self
-                .interruptible(memory::save(self.volumes.driver(root), root, id, instance, hardware, rules))
+                .interruptible(memory::save(self.volumes.driver(root), root, id, instance, hardware))
                 .await
                 .map_err(|error| error.to_string()),
             None => Err("it was interrupted before the memory was saved; try again".to_owned()),

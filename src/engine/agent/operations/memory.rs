@@ -3,7 +3,6 @@
 
 use crate::vm::hardware::Hardware;
 use blixard_engine_hypervisor::{Instance, SavedGuest};
-use blixard_engine_state::rules::Rules;
 use blixard_engine_state::{MemoryFile, SavedMemory, SnapshotId};
 use blixard_engine_volumes::{Result, VolumeDriver, VolumeError, VolumeRef};
 use blixard_text::hex;
@@ -28,7 +27,7 @@ const DEVICE_BYTES_MAX: u64 = 256 << 20;
 /// QEMU flushes the disks before it ends the stream.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Older rules have SHA-256, which is slower than a disk unless the CPU has instructions for it.
+/// Memory that was saved before rules 25 has SHA-256, which is slower than a disk on most CPUs.
 enum Checksum {
     Sha256(Sha256),
     Xxh3(Box<Xxh3>),
@@ -61,12 +60,11 @@ pub(crate) async fn save(
     id: SnapshotId,
     instance: &dyn Instance,
     hardware: &Hardware,
-    rules: Rules,
 ) -> Result<MemoryFile> {
     let (socket, other_end) = UnixStream::pair()?;
     let header = Bytes::from(serde_json::to_string(hardware).map_err(io::Error::from)? + "\n");
     let limit = hardware.ram_bytes() + hardware.ram_bytes() / 256 + DEVICE_BYTES_MAX;
-    let mut hash = Checksum::new(rules.checks_memory_with_xxh3());
+    let mut hash = Checksum::Xxh3(Box::default());
     let header_sha256 = hex(Sha256::digest(&header));
     let mut bytes = 0;
     let failed = CancellationToken::new();
@@ -80,10 +78,7 @@ pub(crate) async fn save(
     // If storing fails, so does QEMU, with a less helpful message.
     let (stored, saved) = tokio::join!(driver.store_memory(volume, id, chunks.boxed()), saving);
     stored.and(saved)?;
-    Ok(match hash {
-        Checksum::Sha256(_) => MemoryFile { bytes, sha256: hash.print(), xxh3: None },
-        Checksum::Xxh3(_) => MemoryFile { bytes, sha256: header_sha256, xxh3: Some(hash.print()) },
-    })
+    Ok(MemoryFile { bytes, sha256: header_sha256, xxh3: Some(hash.print()) })
 }
 
 /// Ends early if the save has failed. QEMU keeps its end of the socket after a `migrate` that it has refused, and after

@@ -30,7 +30,6 @@ pub(super) struct Reconciler {
 
 impl Reconciler {
     pub(super) async fn run(&self) -> Result<(), String> {
-        until(&self.engine, || self.engine.state().rules().has_hostdevs()).await;
         let watch = DeviceWatch::open().map_err(|error| error.to_string())?;
         loop {
             let plan = self.plan();

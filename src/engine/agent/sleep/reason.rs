@@ -31,7 +31,7 @@ impl Reporter {
         if let Some(reason) = reasons.iter().find(|reason| Some(reason.as_str()) == recorded).or(reasons.first()) {
             self.reason.clone_from(reason);
         }
-        let can_report = shared.engine.state().rules().reports_guest_details() && shared.engine.health().quorum;
+        let can_report = shared.engine.health().quorum;
         if recorded == Some(self.reason.as_str()) || !can_report || Instant::now() < self.next_report {
             return;
         }

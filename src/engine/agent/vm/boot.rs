@@ -66,9 +66,8 @@ async fn container_kernel(shared: &AgentShared, vm: &Vm) -> Result<JobBootImage,
     if let Some(name) = &vm.name {
         kernel.cmdline += &format!(" blixard.host={name}");
     }
-    if shared.engine.state().rules().has_container_services() {
-        kernel.cmdline += " blixard.service";
-    }
+    // Only the agent of an image `tiny` from 0.7.0 or earlier needs this.
+    kernel.cmdline += " blixard.service";
     Ok(kernel)
 }
 

@@ -63,7 +63,7 @@ async fn sample_qemu_ga(shared: &AgentShared, vm: &Vm, instance: &dyn Instance) 
 
 async fn report_file_systems(shared: &AgentShared, vm: &Vm, file_systems: &[FileSystemUsage]) {
     let measured = Vec::from_iter(file_systems.iter().map(file_system));
-    if shared.engine.state().rules().reports_guest_details() && vm.power.file_systems_after(&measured).is_some() {
+    if vm.power.file_systems_after(&measured).is_some() {
         let report = VmReport::FileSystems(measured);
         let _has_ended =
             shared.report(Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }).await;

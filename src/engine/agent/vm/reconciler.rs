@@ -203,15 +203,6 @@ fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {
     shared.actors.lock()
 }
 
-/// Makes every running actor decide again.
-pub(crate) fn wake_all(shared: &AgentShared) {
-    for slot in actors(shared).values() {
-        if let ActorSlot::Running(changed) = slot {
-            changed.notify_one();
-        }
-    }
-}
-
 /// Ends the actor of a deleted VM. A running actor exits by itself once it is woken.
 fn dismiss_actor(shared: &AgentShared, id: VmId) {
     let mut actors = actors(shared);
@@ -334,7 +325,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
         return;
     }
     let generation = vm.power.generation();
-    let report = Condition::ActorGivenUp { reason: failure }.report(state.rules());
+    let report = Condition::ActorGivenUp { reason: failure }.report();
     drop(state);
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
         blixard_util::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");

@@ -112,7 +112,7 @@ impl Mover<'_> {
         if was_paused {
             self.report(MoveReport::Paused(false)).await?;
         }
-        // Older rules do not record the pause.
+        // A move that began before rules 26 has no record of its pause.
         if (was_paused || self.moving.phase == MovePhase::Switched)
             && self.vm.power.run().has_any_agent()
             && let Some(instance) = instance
@@ -195,9 +195,7 @@ impl Mover<'_> {
         volumes.admit_writer(self.vm, &[(target, DISK)]).await?;
         block.mirror(&self.device, self.moving.copy).await?;
         // The report comes first: a dead daemon could not explain the pause, and without a quorum the guest runs on.
-        if self.shared.engine.state().rules().reports_guest_details() {
-            self.report(MoveReport::Paused(true)).await?;
-        }
+        self.report(MoveReport::Paused(true)).await?;
         block.prepare_switch().await?;
         Ok(uses_image)
     }

@@ -81,13 +81,6 @@ impl Volumes {
 
     /// Returns the error of the start.
     async fn report_missing(&self, vm: &Vm, volume: &VolumeRef, reason: String) -> Result<VolumeError> {
-        if !self.engine.state().rules().tracks_disk_contents() {
-            return Ok(VolumeError::Missing(format!(
-                "{reason}; restore it, then start the vm; if it is lost, remove {} first, and the next start creates \
-                 an empty disk",
-                volume.marker().display()
-            )));
-        }
         // The storage may have been unmounted since it was checked.
         volume.reach().await?;
         match volume.key() {
@@ -99,12 +92,6 @@ impl Volumes {
 
     async fn reconcile_snapshots(&self, vm: &Vm, disk: &Disk, layout: Layout) -> Result<()> {
         let snapshots = found_snapshots(disk, layout.snapshots);
-        if !self.engine.state().rules().tracks_disk_contents() {
-            let lost = disk.layers.iter().copied().find(|id| snapshots.iter().all(|found| found.id != *id));
-            let missing =
-                |id| VolumeError::Missing(format!("the layer of snapshot {id} is missing: restore that file"));
-            return lost.map(missing).map_or(Ok(()), Err);
-        }
         let damaged = &disk.damaged_layers;
         let recorded = vm.volume.snapshots().iter().map(|snapshot| (snapshot.id, damaged.contains(&snapshot.id)));
         if !vm.operations.is_empty() || recorded.eq(snapshots.iter().map(|found| (found.id, found.is_damaged))) {

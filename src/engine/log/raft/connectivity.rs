@@ -30,7 +30,7 @@ impl Survey {
 }
 
 impl RaftLog {
-    /// Runs until Raft shuts down. Older releases close a connection that carries a probe, so no member may run one.
+    /// Runs until Raft shuts down.
     pub async fn keep_leader_connected(&self) {
         let mut metrics = self.raft.server_metrics();
         let mut favourite = None;

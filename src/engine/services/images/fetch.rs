@@ -89,10 +89,7 @@ async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) 
         state.vms.on_node(store.node).filter(|vm| vm.power.actual() == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
         .filter(|vm| !condition.is_shown_by(vm))
-        .map(|vm| {
-            let report = condition.report(state.rules());
-            Command::VmReport { vm: vm.id, generation: vm.power.generation(), report }
-        })
+        .map(|vm| Command::VmReport { vm: vm.id, generation: vm.power.generation(), report: condition.report() })
         .collect();
     drop(state);
     for command in reports {

@@ -116,7 +116,7 @@ impl Importer<'_> {
     /// The digest of the manifest of the image that is being updated.
     fn current_digest(&self) -> Option<String> {
         let state = self.store.engine.state();
-        let target = self.request.updates.as_ref().filter(|_| state.rules().skips_unchanged_updates())?;
+        let target = self.request.updates.as_ref()?;
         Some(state.container_info(target)?.digest.to_string())
     }
 

@@ -159,9 +159,6 @@ impl Layer<'_> {
     }
 
     async fn convert_container(&self, tag: Option<&str>) -> Result<Unpacked, Refusal> {
-        if !self.store.engine.state().rules().has_container_images() {
-            return Err(invalid("a container image needs every node to be upgraded first"));
-        }
         let output = self.store.blobs.temp_file().map_err(storage_error)?;
         // An upgrade may have replaced the file.
         let program = std::env::current_exe().map_err(storage_error)?.display().to_string();
@@ -179,15 +176,10 @@ impl Layer<'_> {
                 }
                 other => invalid(other),
             })?;
-        let mut info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
-        let rules = self.store.engine.state().rules();
-        if !rules.records_evidence_for_warnings() {
-            info.dir.clear();
-        }
-        let container = rules.has_container_services().then(|| Arc::new(info));
+        let info: ContainerInfo = serde_json::from_slice(&description).map_err(invalid)?;
         let blob =
             stage(self.store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, self.limit).await?;
-        Ok(Unpacked { virtual_bytes: blob.size_bytes, blob, format: DiskFormat::Oci, container })
+        Ok(Unpacked { virtual_bytes: blob.size_bytes, blob, format: DiskFormat::Oci, container: Some(Arc::new(info)) })
     }
 
     /// Runs a program that writes `/output`. The inner error is the program's own.

@@ -62,8 +62,8 @@ impl ImageVerifier {
             return Ok(true);
         }
         blixard_util::error!(image = name, "this node's copy of the image is damaged");
-        let damaged = self.engine.state().rules().reports_damaged_images();
-        let lost = Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: false, damaged };
+        let lost =
+            Command::ImageCopy { name: name.to_owned(), sha256: sha256.to_owned(), present: false, damaged: true };
         report(&self.engine, &[lost]).await.map(|()| false)
     }
 

@@ -147,7 +147,7 @@ pub fn unchecked_update(vm: &Vm) -> Option<String> {
 }
 
 /// For a VM whose update has been accepted, and has not restarted it yet.
-pub fn update_with_settings(state: &State, vm: &Vm) -> Option<String> {
+pub(crate) fn update_with_settings(state: &State, vm: &Vm) -> Option<String> {
     let running = VmSpec { image: vm.spec.image.clone(), ..vm.effective_spec().clone() };
     let pending = running.pending_changes(&vm.spec, state.rules())?;
     Some(format!("the update of {} also applies {pending}, which a rollback keeps", vm.label()))

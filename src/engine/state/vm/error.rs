@@ -22,7 +22,7 @@ pub enum ConditionKind {
 
 impl ConditionKind {
     /// The kind of a condition that was reported as text alone. None for any other error.
-    pub fn of_older_message(message: &str) -> Option<ConditionKind> {
+    fn of_older_message(message: &str) -> Option<ConditionKind> {
         if older_messages::is_growth_failure(message) {
             Some(ConditionKind::GrowFailed)
         } else if older_messages::is_full_file_system(message) {

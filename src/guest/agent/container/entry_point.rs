@@ -45,7 +45,7 @@ impl EntryPoint {
         command.env("HOSTNAME", &*rustix::system::uname().nodename().to_string_lossy());
         command.env("HOME", Account::of(&config.user)?.home).envs(config.variables());
 
-        let (output, writer) = Output::open(settings.is_output_read)?;
+        let (output, writer) = Output::open()?;
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let processes = Processes::adopt()?;
         let spawned = if is_pid1 { pid1::spawn(&mut command) } else { command.spawn() };

@@ -15,7 +15,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_guest::service::FRAME_BYTES_MAX;
-use futures::future::OptionFuture;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::mount::mount_bind;
 use rustix::termios::{InputModes, OptionalActions, tcdrain, tcgetattr, tcsetattr};
@@ -39,13 +38,12 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Output {
     pipe: pipe::Receiver,
-    /// None if the host reads only the serial port.
-    sender: Option<Sender>,
+    sender: Sender,
 }
 
 impl Output {
     /// Also returns the service's end.
-    pub(super) fn open(is_read_by_host: bool) -> io::Result<(Output, OwnedFd)> {
+    pub(super) fn open() -> io::Result<(Output, OwnedFd)> {
         // Only a console that is no terminal fails here.
         let _ = disable_flow_control();
         // The lines of the boot come first in the log.
@@ -56,8 +54,7 @@ impl Output {
         if let Err(error) = mount_bind(STREAMS_DIR, INIT_DESCRIPTORS_DIR) {
             say(&format!("only root can write to {INIT_DESCRIPTORS_DIR}/1 ({error}); other users need pid1=yes"));
         }
-        let sender = if is_read_by_host { Some(Sender::listen(OUTPUT_SOCKET)?) } else { None };
-        Ok((Output { pipe, sender }, writer))
+        Ok((Output { pipe, sender: Sender::listen(OUTPUT_SOCKET)? }, writer))
     }
 
     /// Passes the output on until the work has ended.
@@ -65,11 +62,11 @@ impl Output {
         let mut work = std::pin::pin!(work);
         let mut buffer = vec![0; PIPE_BYTES];
         loop {
-            let held_until = self.sender.as_ref().and_then(Sender::holds_service_until);
+            let held_until = self.sender.holds_service_until();
             tokio::select! {
                 Ok(count @ 1..) = self.pipe.read(&mut buffer), if held_until.is_none() => self.show(&buffer, count),
                 () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
-                Some(()) = OptionFuture::from(self.sender.as_mut().map(Sender::advance)) => {}
+                () = self.sender.advance() => {}
                 outcome = &mut work => return outcome,
             }
         }
@@ -81,17 +78,11 @@ impl Output {
         let mut buffer = vec![0; PIPE_BYTES];
         let count = rustix::io::read(&self.pipe, &mut *buffer).unwrap_or(0);
         self.show(&buffer, count);
-        if let Some(sender) = &mut self.sender {
-            write_to_console(&sender.flush().await);
-        }
+        write_to_console(&self.sender.flush().await);
     }
 
     fn show(&mut self, buffer: &[u8], count: usize) {
-        let bytes = buffer.get(..count).unwrap_or_default();
-        match &mut self.sender {
-            Some(sender) => sender.push(bytes),
-            None => write_to_console(bytes),
-        }
+        self.sender.push(buffer.get(..count).unwrap_or_default());
     }
 }
 

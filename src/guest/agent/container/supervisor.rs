@@ -14,9 +14,7 @@ use super::host::Host;
 use super::output::flush_console;
 use super::unmounted::UnmountedData;
 use super::watch::{DeviceEvents, DirectoryEvents};
-use super::{
-    SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, kernel_argument, prepare, relay, systems, volumes,
-};
+use super::{SUPERVISOR_SOCKET, add_kernel_interfaces, config, has_files, prepare, relay, systems, volumes};
 use crate::service::kept_shares;
 use crate::subprocess::say;
 
@@ -26,22 +24,16 @@ const STEADY_AFTER: Duration = Duration::from_secs(2);
 pub(super) fn run() -> io::Result<ExitCode> {
     let _done_by_the_agent = add_kernel_interfaces();
     let listener = relay::listen(SUPERVISOR_SOCKET)?;
-
-    // The host of an older release neither sends settings nor hears of a failure.
-    let is_managed = kernel_argument("blixard.service").is_some();
-    let (host, settings) = if is_managed {
-        prepare::run(&listener).map(|(host, settings)| (Some(host), settings))?
-    } else {
-        (None, Ok(Settings::default()))
-    };
+    let (host, settings) = prepare::run(&listener)?;
     listener.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut reporter = Reporter { listener: listener.try_into()?, host, service: RunningService::default() };
+        let mut reporter =
+            Reporter { listener: listener.try_into()?, host: Some(host), service: RunningService::default() };
         let mut stop = signal(SignalKind::terminate())?;
         let outcome = async { supervise(&settings?, &mut reporter, &mut stop).await }.await;
         flush_console();
         match outcome {
-            Err(error) if is_managed => {
+            Err(error) => {
                 say(&error.to_string());
                 rustix::fs::sync();
                 tokio::select! {
@@ -49,7 +41,7 @@ pub(super) fn run() -> io::Result<ExitCode> {
                     _ = stop.recv() => Ok(ExitCode::SUCCESS),
                 }
             }
-            outcome => outcome.map(|()| ExitCode::SUCCESS),
+            Ok(()) => Ok(ExitCode::SUCCESS),
         }
     })
 }
@@ -61,7 +53,7 @@ async fn supervise(settings: &Settings, reporter: &mut Reporter, stop: &mut Sign
     // Docker creates them too.
     let unmounted = Vec::from_iter(settings.unmounted.iter().filter(|dir| fs::create_dir_all(dir).is_ok()));
     let has_command = !config.argv(&[]).is_empty();
-    if has_command && settings.awaits_shares {
+    if has_command {
         tokio::select! {
             returned = await_shares(&settings.awaited_shares, reporter) => returned?,
             _ = stop.recv() => return Ok(()),

@@ -65,7 +65,7 @@ fn is_advised(state: &State, order: &PlannedOrder) -> bool {
     let Some(record) = state.ingress.certificates.get(&order.name) else { return false };
     let is_from_ca =
         order.issuer != Issuer::Cluster && record.issued.as_ref().is_some_and(|issued| issued.issuer == order.issuer);
-    state.rules().records_renewal_information() && is_from_ca && record.failure.is_none()
+    is_from_ca && record.failure.is_none()
 }
 
 /// If the CA gives no answer, the certificate keeps its time of renewal.

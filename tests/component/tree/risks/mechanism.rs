@@ -1,7 +1,6 @@
 //! What all rules share: the preview, the acceptance of a risk, who is told what, and older rules.
 
 use super::super::harness::{Cluster, read_all, write};
-use blixard::engine::state::rules::{RULES_RISKS, RULES_SWEEPS};
 use blixard::fs::tree::{Caller, OpenMode};
 use blixard::text::Code;
 
@@ -185,20 +184,14 @@ async fn a_wrong_acceptance_says_what_would_be_right() {
     assert_eq!(subjects(&cluster, 0).await, ["vm web"]);
 }
 
-/// Until every node is upgraded, the call stores the warning that the serving node also derives.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reply_says_each_thing_once_under_older_rules() {
-    let mut replies = Vec::new();
-    for rules in [RULES_SWEEPS, RULES_RISKS] {
-        let cluster = Cluster::with_rules(rules).await;
-        let root = cluster.root();
-        cluster.create_vm("name=web image=tiny allow=22 allow=80").await;
-        let preview = reply(&cluster, &root, "vms/web/call", "set allow=22 preview=yes").await;
-        let real = reply(&cluster, &root, "vms/web/call", "set allow=22").await;
-        assert_eq!((real.lines().count(), &real), (2, &preview.replace("loss ", "warning ")));
-        replies.push(real);
-    }
-    assert_eq!(replies[0], replies[1]);
+async fn a_reply_says_each_thing_once() {
+    let cluster = Cluster::new().await;
+    let root = cluster.root();
+    cluster.create_vm("name=web image=tiny allow=22 allow=80").await;
+    let preview = reply(&cluster, &root, "vms/web/call", "set allow=22 preview=yes").await;
+    let real = reply(&cluster, &root, "vms/web/call", "set allow=22").await;
+    assert_eq!((real.lines().count(), &real), (2, &preview.replace("loss ", "warning ")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

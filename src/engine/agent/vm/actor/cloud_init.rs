@@ -94,9 +94,7 @@ impl CloudInitFollower {
             CloudInitProgress::Absent => CloudInit::new(CloudInitStatus::Absent, "", ""),
             CloudInitProgress::Finished { errors, warnings } => {
                 let status = if errors.is_empty() { CloudInitStatus::Done } else { CloudInitStatus::Error };
-                let warnings =
-                    (self.shared.engine.state().rules().reports_cloud_init_warnings()).then(|| warnings.join("; "));
-                CloudInit::new(status, &errors.join("; "), &warnings.unwrap_or_default())
+                CloudInit::new(status, &errors.join("; "), &warnings.join("; "))
             }
         });
         self.submit(report).await;

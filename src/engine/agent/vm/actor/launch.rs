@@ -101,16 +101,12 @@ impl VmActor {
     pub(super) async fn report_hardware(&self) -> Result<(), String> {
         let Some(OwnedVm { generation, hardware: Some(hardware), .. }) = &self.owned else { return Ok(()) };
         let state = self.shared.engine.state();
-        let mut hardware = (**hardware).clone();
-        if !state.rules().has_extended_platforms() {
-            hardware.cpu_features = Default::default();
-        }
-        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.power.run().hardware.as_deref() == Some(&hardware));
-        if is_known || !state.rules().has_platforms() || !self.should_keep_running(*generation) {
+        let is_known = state.vms.get(self.id).is_some_and(|vm| vm.power.run().hardware.as_deref() == Some(&**hardware));
+        if is_known || !self.should_keep_running(*generation) {
             return Ok(());
         }
         drop(state);
-        self.report(*generation, VmReport::Hardware(hardware.into())).await
+        self.report(*generation, VmReport::Hardware(hardware.clone().into())).await
     }
 
     pub(super) async fn vcpu_state(&self, instance: &dyn Instance) -> VcpuState {

@@ -56,7 +56,7 @@ impl VmActor {
     pub(super) async fn set_condition(&self, condition: Condition) -> Result<(), String> {
         let state = self.shared.engine.state();
         let Some(vm) = state.vms.get(self.id).filter(|vm| !condition.is_shown_by(vm)) else { return Ok(()) };
-        let (generation, report) = (vm.power.generation(), condition.report(state.rules()));
+        let (generation, report) = (vm.power.generation(), condition.report());
         drop(state);
         self.report(generation, report).await
     }

@@ -166,7 +166,7 @@ impl ServiceFollower {
         // The status has gone first, because with another image it empties the list.
         let state = self.shared.engine.state();
         let (Some(dirs), Some(vm)) = (unmounted_data, state.vms.get(vm.id)) else { return };
-        if state.rules().records_unmounted_data() && dirs != vm.boot.unmounted_data() {
+        if dirs != vm.boot.unmounted_data() {
             self.submit(VmReport::UnmountedData(dirs)).await;
         }
     }
@@ -232,9 +232,6 @@ fn settings(state: &State, vm: &Vm, environment: Environment) -> Settings {
         last_mounted: vm.boot.last_mounted().to_vec(),
         first_system: vm.boot.first_system().unwrap_or_default().to_owned(),
         system: wanted_system(state, vm),
-        // Under older rules, the VM could move to a node that does not read it.
-        is_output_read: state.rules().reads_service_output(),
-        awaits_shares: state.rules().awaits_kept_shares(),
         awaited_shares: vm.shares.awaited().to_vec(),
     }
 }

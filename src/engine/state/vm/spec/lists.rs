@@ -120,13 +120,6 @@ impl SpecChanges {
         VmSpec::ATTRIBUTES.parse_given(self, &additions)
     }
 
-    /// Makes `ATTR-=` go by names alone, which is all that older nodes can do.
-    pub fn ignore_removed_values(&mut self) {
-        for edit in &mut self.list_edits {
-            edit.expected.clear();
-        }
-    }
-
     /// The same changes to this spec, with whole lists in place of the edits.
     pub(crate) fn resolved(&self, old: &VmSpec) -> Result<Cow<'_, SpecChanges>, Refusal> {
         if self.list_edits.is_empty() {

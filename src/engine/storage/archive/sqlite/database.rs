@@ -21,10 +21,9 @@ pub(super) fn create(path: &Path) -> Result<(), StoreError> {
     // hiqlite sets `auto_vacuum` after the first page is written, when it has no effect. It syncs the file later.
     connection.execute_batch(&format!(
         "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA synchronous = OFF; BEGIN; PRAGMA user_version = {SCHEMA_VERSION};
-         {} {} {} COMMIT;",
+         {} {} COMMIT;",
         private::SCHEMA,
-        rows::SCHEMA,
-        rows::DROP_ACTOR
+        rows::SCHEMA
     ))?;
     Ok(())
 }

@@ -11,9 +11,7 @@ use rusqlite::{Connection, Params, Transaction, params};
 /// The public tables. `history/schema` shows this text.
 pub const SCHEMA: &str = include_str!("schema.sql");
 
-/// A member of an older release may get a copy of the database, and cannot insert into a table with more columns. So
-/// `actor` is added with its first value, which comes only after all nodes have been upgraded.
-pub(super) const DROP_ACTOR: &str = "ALTER TABLE events DROP COLUMN actor;";
+/// A database from before rules 25 lacks the column until it gets its first value.
 const ADD_ACTOR: &str = "ALTER TABLE events ADD COLUMN actor TEXT;";
 /// How much of a job's command line is kept. A whole one may be larger than a thousand rows.
 const COMMAND_BYTES_MAX: usize = 1_024;
