@@ -49,6 +49,7 @@ pub(super) fn run(CommandLine { at, command }: CommandLine, run_node_command: Ru
         Command::CheckConfig(flags) => on_node(NodeCommand::CheckConfig(flags)),
         Command::Doctor(arguments) => on_node(NodeCommand::Doctor(arguments)),
         Command::Cluster(ClusterCommand::Init { name, first }) => on_node(NodeCommand::Init { name, first }),
+        Command::Cluster(ClusterCommand::FinishUpgrade(arguments)) => on_node(NodeCommand::FinishUpgrade(arguments)),
         Command::Cluster(ClusterCommand::ForceQuorum(arguments)) => on_node(NodeCommand::ForceQuorum(arguments)),
         Command::Cluster(ClusterCommand::Join(arguments)) => on_node(NodeCommand::Join(arguments)),
         Command::Cluster(ClusterCommand::Key(KeyCommand::Export { out, data })) => {

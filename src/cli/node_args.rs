@@ -16,6 +16,7 @@ pub enum NodeCommand {
     ExportKeys { out: Option<PathBuf>, data: Option<String> },
     Restore(RestoreArgs),
     ForceQuorum(ForceQuorumArgs),
+    FinishUpgrade(FinishUpgradeArgs),
     FetchBackups(Fetch),
     Ca(CaCommand),
     AddUser(AddArgs),
@@ -172,6 +173,8 @@ pub enum ClusterCommand {
     Restore(RestoreArgs),
     /// Make this stopped node the only voter, when the other voters are gone for good
     ForceQuorum(ForceQuorumArgs),
+    /// Let a cluster from before 0.7.0 start without the nodes that have not returned from its upgrade
+    FinishUpgrade(FinishUpgradeArgs),
     /// Change the settings of the whole cluster, which 'blixard status' shows
     #[command(arg = crate::yes::flag())]
     Set {
@@ -232,6 +235,17 @@ pub struct ForceQuorumArgs {
     /// Do not ask; without this and without a terminal, nothing changes
     #[arg(long, short)]
     pub yes: bool,
+}
+
+/// The arguments of `blixard cluster finish-upgrade`.
+#[derive(Debug, Clone, Args)]
+pub struct FinishUpgradeArgs {
+    /// The nodes that the cluster waits for. They stay in it, and can return once they are upgraded
+    #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',')]
+    pub without: Vec<String>,
+    /// The data directory of this host's running node; default: as configured, else /var/lib/blixard
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<String>,
 }
 
 /// Location of the certificate authority.

@@ -1,5 +1,5 @@
-//! Membership RPCs outside the log: joining, getting a new Raft id, announcing an address, renewing a certificate and
-//! fetching the cluster keys.
+//! Membership RPCs outside the log: joining, getting a new Raft id, announcing an address, renewing a certificate,
+//! fetching the cluster keys and finishing an upgrade.
 //!
 //! Each connection carries one request and one response, each a 4-byte big-endian length followed by JSON. Responses
 //! can contain secrets, so they go only to peers authenticated by a certificate or token, and never into the tree.
@@ -34,8 +34,7 @@ pub enum PeerRequest {
         address: String,
         /// The newest log entry format that the node supports.
         entry_format: u8,
-        /// The oldest snapshot format that the node reads. The first release admits only nodes that send its own
-        /// format.
+        /// The oldest snapshot format that the node reads.
         state_format: u8,
         /// The node's Blixard version.
         release: String,
@@ -65,6 +64,8 @@ pub enum PeerRequest {
     },
     /// Request the keys that encrypt secrets.
     ClusterKeys,
+    /// Raise the rules of a cluster that waits for the upgrade of these members. It has no tree until then.
+    FinishUpgrade { without: Vec<String> },
 }
 
 /// The response to a membership request.
@@ -101,6 +102,8 @@ pub enum PeerResponse {
     ClusterKeys {
         text: String,
     },
+    /// The rules have risen.
+    Upgraded,
 }
 
 /// The credentials and membership that a joining node receives.

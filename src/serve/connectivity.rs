@@ -1,26 +1,20 @@
 //! The task that moves the leadership away from broken links.
 
 use super::ServeError;
-use blixard_engine::Engine;
 use blixard_engine_log::RaftLog;
 use blixard_util::supervisor::{RestartPolicy, Supervisor};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-pub(super) fn start(supervisor: &Supervisor, engine: Engine, log: Arc<RaftLog>) -> Result<(), ServeError> {
+pub(super) fn start(supervisor: &Supervisor, log: Arc<RaftLog>) -> Result<(), ServeError> {
     let start = move |stop: CancellationToken| {
-        let running = run(engine.clone(), log.clone());
+        let running = run(log.clone());
         async move { stop.run_until_cancelled(running).await.unwrap_or(Ok(())) }
     };
     supervisor.start("connectivity", RestartPolicy::VITAL, start).map_err(ServeError::Failed)
 }
 
-async fn run(engine: Engine, log: Arc<RaftLog>) -> Result<(), String> {
-    // From these rules on, every member understands probes.
-    let mut changes = engine.coalesced_changes();
-    while !engine.state().rules().has_connectivity_probes() {
-        changes.changed().await?;
-    }
+async fn run(log: Arc<RaftLog>) -> Result<(), String> {
     log.keep_leader_connected().await;
     // The engine reports the end of its log.
     std::future::pending().await

@@ -21,6 +21,8 @@ pub enum ServeError {
     /// Bootstrapping the cluster failed.
     #[error("cannot create the cluster: {0}")]
     Init(Refusal),
+    #[error("cannot finish the upgrade: {0}")]
+    Upgrade(Refusal),
     #[error(transparent)]
     Agent(#[from] blixard_engine_agent::AgentError),
     #[error(transparent)]

@@ -34,6 +34,7 @@ mod rejoin;
 mod shutdown;
 mod sign_on;
 mod tasks;
+mod upgrade;
 mod waiting;
 mod worker;
 
@@ -42,6 +43,7 @@ pub use enrollment::join_cluster;
 pub use error::ServeError;
 pub use peer_service::bind_addresses;
 pub use shutdown::power_off_guests;
+pub use upgrade::request_finish_upgrade;
 
 use address_change::Rejection;
 use blixard_cluster::member_file::Member;
@@ -217,7 +219,7 @@ async fn open_node(
     let answering = address_change::Answering::default();
     let (member, opened) = tokio::select! {
         opened = open_log(config, data_dir, member.clone(), &peer_service, start, supervisor, &answering) => opened?,
-        never = waiting::explain(config, &member, &peer_service, &answering) => match never {},
+        never = waiting::explain(config, &peer_service, waiting::for_quorum(&member, &answering)) => match never {},
     };
     peer_service.set_engine(&opened.engine, opened.store.as_ref());
     Ok((member, peer_service, opened))

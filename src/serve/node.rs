@@ -13,7 +13,7 @@ use super::peer_service::PeerService;
 use super::peer_watch::PeerWatch;
 use super::tasks::start_vital;
 use super::tasks::{NO_RESTART, start_once};
-use super::{ServeError, cluster_keys, connectivity, disk_fetch, disk_space, rejoin, shutdown};
+use super::{ServeError, cluster_keys, connectivity, disk_fetch, disk_space, rejoin, shutdown, upgrade, waiting};
 use blixard_cluster::member_file::Member;
 use blixard_cluster::{bootstrap, ca};
 use blixard_config::Config;
@@ -28,7 +28,7 @@ use blixard_engine_state::{Command, NodeId, Principal};
 use blixard_fs::Outage;
 use blixard_fs_fuse::FuseMount;
 use blixard_fs_tree::Tree;
-use blixard_text::{Code, Dial};
+use blixard_text::{Code, Dial, Refusal};
 use blixard_util::signals::ShutdownSignals;
 use blixard_util::supervisor::{RestartMode, RestartPolicy, Supervisor};
 use futures::TryFutureExt;
@@ -129,13 +129,8 @@ impl NodeRuntime<'_> {
         let outage = self.start_peer_watch(peer_service)?;
         self.start_ca_key_fetcher(peer_service)?;
         self.watch_disk_space()?;
-        self.store.map_or(Ok(()), |log| connectivity::start(supervisor, engine.clone(), log.clone()))?;
-        let reach = Command::NodeReach {
-            address: self.member.address.clone(),
-            entry_format: self.entry_format,
-            release: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        engine.submit(Principal::Agent, vec![reach]).await.map_err(AgentError::Refused)?;
+        self.announce_release(peer_service).await.map_err(AgentError::Refused)?;
+        self.store.map_or(Ok(()), |log| connectivity::start(supervisor, log.clone()))?;
         let HostDrivers { hypervisor, host, volume_driver, adapters, adapters_missing, guest_uids } =
             HostDrivers::detect(config, data_dir).await;
         let (identity, members) = (peer_service.identity.clone(), engine.clone());
@@ -253,6 +248,22 @@ impl NodeRuntime<'_> {
         }
         blixard_util::info!(mount = %config.mount.display(), data_dir = %config.data_dir.display(), "ready");
         Ok(RunningNode { agent, server, stop_sockets, fuse })
+    }
+
+    /// Records this node's address and release, and waits until the cluster has rules under which it may serve.
+    async fn announce_release(&self, peer_service: &PeerService) -> Result<(), Refusal> {
+        let reach = Command::NodeReach {
+            address: self.member.address.clone(),
+            entry_format: self.entry_format,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        self.engine.submit(Principal::Agent, vec![reach]).await?;
+        let (name, engine) = (self.member.name.clone(), self.engine.clone());
+        let text = Arc::new(move || upgrade::describe(&name, &engine.state()));
+        tokio::select! {
+            raised = upgrade::await_rules(self.engine) => raised,
+            never = waiting::explain(self.config, peer_service, text) => match never {},
+        }
     }
 
     /// Call it after the agent's first report: garbage collection needs a current state.

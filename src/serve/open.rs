@@ -11,7 +11,6 @@ use blixard_engine::storage::archive::{Archive, ArchiveOptions, OnLoss, SqliteSt
 use blixard_engine::{DataDir, Engine, EngineArchive, EngineOptions, SupportedFormats};
 use blixard_engine_host::{BootClock, HostClock};
 use blixard_engine_log::{CommitReceiver, Log, RaftLog, RaftMember, RaftOptions, WorkerLog};
-use blixard_engine_state::rules::RULES_POSITIONAL;
 use blixard_engine_state::{Command, NodeId, Principal};
 use blixard_ninep::client::ClientOptions;
 use blixard_text::name;
@@ -64,7 +63,7 @@ pub(super) async fn as_member(
             node: member.name.clone(),
             admin: user_name(),
             admin_uid: rustix::process::getuid().as_raw(),
-            rules: Some(start.entry_format).filter(|rules| *rules > RULES_POSITIONAL),
+            rules: Some(start.entry_format),
         };
         engine.submit(Principal::Agent, vec![init]).await.map_err(ServeError::Init)?;
     }

@@ -1,10 +1,10 @@
-//! A node that cannot open its log without the other members tells its clients whom it waits for.
+//! A node that cannot start without the other members tells its clients whom it waits for.
 //!
 //! Its sockets and its HTTP port otherwise open only once it has a tree, so it would seem not to run at all.
 
 use super::address_change::Answering;
 use super::http::tls_acceptor;
-use super::peer_service::PeerService;
+use super::peer_service::{PeerService, WaitText};
 use blixard_cluster::member_file::Member;
 use blixard_config::Config;
 use blixard_ninep::client::STARTING;
@@ -20,15 +20,8 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Answers clients until it is dropped.
-pub(super) async fn explain(
-    config: &Config,
-    member: &Member,
-    peer_service: &PeerService,
-    answering: &Answering,
-) -> Infallible {
+pub(super) async fn explain(config: &Config, peer_service: &PeerService, text: WaitText) -> Infallible {
     tokio::time::sleep(PATIENCE).await;
-    let (member, answering) = (member.clone(), answering.clone());
-    let text = Arc::new(move || describe(&member, &answering.lock()));
     blixard_util::info!("{}", text());
     peer_service.explain_wait(text.clone());
 
@@ -44,6 +37,12 @@ pub(super) async fn explain(
     std::future::pending().await
 }
 
+/// The text of a node whose log is not open yet.
+pub(super) fn for_quorum(member: &Member, answering: &Answering) -> WaitText {
+    let (member, answering) = (member.clone(), answering.clone());
+    Arc::new(move || describe(&member, &answering.lock()))
+}
+
 fn describe(member: &Member, answering: &BTreeSet<u64>) -> String {
     let name = &member.name;
     if member.peers.is_empty() {
@@ -53,7 +52,7 @@ fn describe(member: &Member, answering: &BTreeSet<u64>) -> String {
     for peer in member.peers.iter().filter(|peer| !answering.contains(&peer.raft)) {
         match member.voters.iter().find(|voter| voter.raft == peer.raft) {
             Some(voter) => silent.push(name_and_address(&voter.name, peer)),
-            // An older release has recorded only the addresses, of all members.
+            // An old member file has only the addresses, of all members.
             None if member.voters.is_empty() => silent.push(peer.address.clone()),
             None => {}
         }

@@ -73,7 +73,7 @@ fn named_layouts_change_only_with_the_rules() {
     let today = &layout::<Entry>("entry", &Mode::Named) | &layout::<State>("state", &Mode::Named);
     let ambiguous: Vec<_> = today.iter().filter(|line| line.contains("??")).collect();
     assert!(ambiguous.is_empty(), "Some(None) would be read as None; use `nested_option`: {ambiguous:#?}");
-    let released = released("named.txt", Release(RULES_POSITIONAL + 1), &today);
+    let released = released("named.txt", Release::SECOND, &today);
     check_additions("named.txt", &(&today - &released));
 }
 

@@ -20,6 +20,7 @@ mod eviction;
 mod foreign_guests;
 mod health;
 mod hooks;
+mod identities;
 mod image_imports;
 mod image_updates;
 mod job_times;

@@ -206,6 +206,7 @@ impl Model {
                 panic!("volumes have their own model")
             }
             Command::Risk { .. } => panic!("accepted risks have their own tests"),
+            Command::RaiseRules { .. } => panic!("upgrades have their own tests"),
             Command::Upload { .. } => panic!("uploads have their own tests"),
             Command::Call => panic!("calls have their own model"),
             Command::Recover { .. } | Command::RecoveryReport { .. } | Command::NodeShuttingDown => {

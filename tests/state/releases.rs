@@ -90,12 +90,10 @@ async fn logs_replay_to_the_same_decisions() {
     }
 }
 
-/// The fixtures have every kind of object, and the simulator's logs have the orders of events that faults cause.
-#[tokio::test]
-async fn simulated_logs_replay_to_the_same_decisions() {
+/// The name of each of the simulator's logs, and the state and the decision digest that it leads to.
+pub async fn simulated_logs() -> Vec<(String, Arc<State>, String)> {
     let directory = releases::directory().join("logs");
-    let mut replayed = BTreeSet::new();
-    let mut rules = BTreeSet::new();
+    let mut replayed = Vec::new();
     for file in std::fs::read_dir(&directory).unwrap() {
         let name = file.unwrap().file_name().into_string().unwrap();
         if !name.ends_with(".zst") {
@@ -105,6 +103,18 @@ async fn simulated_logs_replay_to_the_same_decisions() {
         let log: Vec<Bytes> = postcard::from_bytes(&encoded).unwrap();
         let records = Vec::from_iter((1..).zip(log).map(|(seq, bytes)| Record { seq, bytes }));
         let (state, digest) = replay(&records).await;
+        replayed.push((name, state, digest));
+    }
+    replayed
+}
+
+/// The fixtures have every kind of object, and the simulator's logs have the orders of events that faults cause.
+#[tokio::test]
+async fn simulated_logs_replay_to_the_same_decisions() {
+    let directory = releases::directory().join("logs");
+    let mut replayed = BTreeSet::new();
+    let mut rules = BTreeSet::new();
+    for (name, state, digest) in simulated_logs().await {
         rules.insert(state.rules().number());
         replayed.insert(format!("{name} {digest}"));
     }
@@ -112,7 +122,7 @@ async fn simulated_logs_replay_to_the_same_decisions() {
     let recorded = BTreeSet::from_iter(recorded.lines().map(str::to_owned));
     let differences = Vec::from_iter(replayed.symmetric_difference(&recorded).map(String::as_str));
     assert!(differences.is_empty(), "either replayed or recorded, but not both:\n{}", differences.join("\n"));
-    for released in Release::FIRST.0..Release::CURRENT.0 {
+    for Release(released) in Release::all().filter(|release| *release != Release::CURRENT) {
         assert!(rules.contains(&released), "rules {released} have no log; see tests/releases/README.md");
     }
 }

@@ -4,8 +4,8 @@ use crate::cluster::{Cluster, image, new_vm, node_up, node_verb, spec, user};
 use crate::nodes::submit_as_node;
 use blixard::engine::state::rules::{RULES_DISK_IMAGES as NEW, RULES_POSITIONAL as OLD};
 use blixard::engine::state::{
-    Command, DecodeError, ENTRY_FORMAT, EventKind, NodeRole, NodeVerb, Principal, STATE_FORMAT, STATE_FORMAT_MIN,
-    SettingsChanges, State, VmSpec,
+    Command, DecodeError, ENTRY_FORMAT, EventKind, NodeRole, NodeVerb, Principal, Reply, STATE_FORMAT,
+    STATE_FORMAT_MIN, SettingsChanges, State, VmSpec,
 };
 use blixard::text::Code;
 
@@ -63,6 +63,21 @@ fn the_last_upgraded_node_raises_the_rules() {
     assert!(cluster.log.iter().all(|entry| entry.format() <= OLD));
     assert!(!cluster.state.settings().network_services, "an upgrade changes no setting");
     assert_eq!(State::decode(&cluster.state.encode()), Ok(cluster.state));
+}
+
+#[test]
+fn the_rules_can_be_raised_without_nodes_which_return_only_upgraded() {
+    let mut cluster = old_cluster();
+    announce(&mut cluster, 1, ENTRY_FORMAT).unwrap();
+    let raise = || Command::RaiseRules { rules: ENTRY_FORMAT };
+    assert_eq!(cluster.submit_all(user("root"), vec![raise()]).unwrap_err().code, Code::Denied);
+    assert_eq!(cluster.state.rules().number(), OLD);
+
+    assert_eq!(cluster.submit_all(Principal::Agent, vec![raise()]), Ok(vec![Reply::Done]));
+    assert_eq!((cluster.state.rules().number(), cluster.state.nodes.iter().len()), (ENTRY_FORMAT, 3));
+    assert_eq!(cluster.submit_all(Principal::Agent, vec![raise()]), Ok(vec![Reply::Unchanged]));
+    assert_eq!(announce(&mut cluster, 2, OLD), Err(Code::Invalid));
+    assert_eq!(announce(&mut cluster, 2, ENTRY_FORMAT), Ok(()));
 }
 
 #[test]

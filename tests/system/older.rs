@@ -1,4 +1,4 @@
-//! A stand-in for the first release: a node that supports and announces only its entry format.
+//! A stand-in for the last release: a node that supports and announces only its entry format.
 //!
 //! It takes the `blixard serve` arguments that the lab passes. With `--snapshots FORMAT` it only requests to join, as a
 //! node whose oldest snapshot format is `FORMAT`.
@@ -7,14 +7,14 @@
 use blixard::cluster::bootstrap::{Joiner, join};
 use blixard::config::{Config, ConfigFlags};
 use blixard::engine::state::ENTRY_FORMAT;
-use blixard::engine::state::rules::RULES_POSITIONAL;
+use blixard::engine::state::rules::RULES_SERVED_MIN;
 use blixard::serve::{StartOptions, serve};
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
     assert_eq!(arguments.next().as_deref(), Some("serve"), "only serve is supported");
     let (mut options, mut start) =
-        (ConfigFlags::default(), StartOptions { entry_format: RULES_POSITIONAL, ..StartOptions::default() });
+        (ConfigFlags::default(), StartOptions { entry_format: RULES_SERVED_MIN, ..StartOptions::default() });
     let mut snapshots: Option<u8> = None;
     while let Some(flag) = arguments.next() {
         let value = arguments.next();

@@ -3,7 +3,8 @@
 use crate::doctor;
 use crate::settings::{self, data_dir_and_name, load_config};
 use blixard_cli::node_args::{
-    AddArgs, CaCommand, ForceQuorumArgs, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs, ServeArgs,
+    AddArgs, CaCommand, FinishUpgradeArgs, ForceQuorumArgs, InitArgs, JoinArgs, NodeCommand, NodeFlags, RestoreArgs,
+    ServeArgs,
 };
 use blixard_cli::{ConnectArgs, block_on};
 use blixard_cluster::ca::CaError;
@@ -37,6 +38,7 @@ pub(super) fn run(at: &ConnectArgs, command: NodeCommand) -> ExitCode {
         NodeCommand::ExportKeys { out, data } => exit_code(export_keys(at, data, out.as_deref())),
         NodeCommand::Restore(arguments) => report(restore(&arguments)),
         NodeCommand::ForceQuorum(arguments) => report(block_on(force_quorum(arguments))),
+        NodeCommand::FinishUpgrade(arguments) => report(block_on(finish_upgrade(arguments))),
         NodeCommand::FetchBackups(arguments) => {
             exit_code(blixard_backup_plans::fetch(&arguments).map_err(|failure| failure.to_string()))
         }
@@ -128,6 +130,11 @@ async fn force_quorum(ForceQuorumArgs { data, host_off, yes }: ForceQuorumArgs) 
         confirm("Are their hosts powered off?").map_err(|failure| failure.to_string())?;
     }
     forced.carry_out().await.map_err(|error| error.to_string())
+}
+
+async fn finish_upgrade(FinishUpgradeArgs { without, data }: FinishUpgradeArgs) -> Result<String, String> {
+    let data_dir = settings::data_dir(data)?;
+    blixard_serve::request_finish_upgrade(&data_dir, without).await.map_err(|error| error.to_string())
 }
 
 fn ca_command(at: &ConnectArgs, command: CaCommand) -> ExitCode {

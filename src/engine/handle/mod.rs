@@ -420,7 +420,7 @@ fn backup_slot(slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> 
 
 /// Rejects commands that some node cannot read until it is upgraded.
 fn check_nodes_can_read(state: &State, commands: &[Command]) -> Result<(), Refusal> {
-    let needed = commands.iter().map(Command::since).max().unwrap_or_default();
+    let needed = commands.iter().filter(|command| !command.sets_rules()).map(Command::since).max().unwrap_or_default();
     let Some(node) = state.nodes.iter().find(|node| node.entry_format < needed) else { return Ok(()) };
     Err(Refusal::again(format!(
         "busy: node '{}' runs blixard {}, which cannot read this command yet (format {needed}): upgrade it first; \

@@ -2,8 +2,13 @@
 //!
 //! Each node announces the highest number that it supports as its entry format. The entry that makes the last node
 //! support a higher number raises the cluster's, and it never falls. A command names the number that it needs
-//! (`Command::since`). A decision that changes between releases has a predicate of [`Rules`], so that an old log
-//! replays to the decisions that were made when it was written.
+//! (`Command::since`). That number also selects the encoding from which an idempotency key's hash is computed, so it
+//! never changes for a released command.
+//!
+//! A decision that changes between releases has a predicate of [`Rules`]. The only purpose of the predicates up to
+//! [`RULES_SERVED_MIN`] is to replay stored logs to the decisions that were made when they were written. Without them,
+//! a replay would silently lead to another state, such as a VM with another MAC address. No node serves under those
+//! rules, so code above the state machine needs no such predicate, and they are private to this crate.
 
 /// The rules of the first release, and the last ones with positional encodings.
 pub const RULES_POSITIONAL: u8 = 16;
@@ -38,6 +43,12 @@ pub const RULES_SWEEPS: u8 = 27;
 /// the processes that a job has lost, the safe keeping of a sweep's results, rollbacks of a container's settings,
 /// awaited shares, and `builder-image=`.
 pub const RULES_RISKS: u8 = 28;
+/// The end of an upgrade without some nodes.
+pub const RULES_SAFE_DEFAULTS: u8 = 29;
+
+/// The oldest rules under which a node serves: those of the last release, which can run beside this one. Older data is
+/// replayed and raised first.
+pub const RULES_SERVED_MIN: u8 = RULES_RISKS;
 
 /// The rules in force.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +65,11 @@ impl Rules {
     pub fn number(self) -> u8 {
         self.0
     }
+
+    /// Members keep the history database, and backups include it. Readers of stored data need this predicate too.
+    pub fn has_archive(self) -> bool {
+        self.0 >= RULES_HISTORY
+    }
 }
 
 /// Defines one predicate per decision, which is true from its rules number on.
@@ -62,7 +78,7 @@ macro_rules! decisions {
         impl Rules {
             $($(
                 $(#[$doc])+
-                pub fn $name(self) -> bool {
+                pub(crate) fn $name(self) -> bool {
                     self.0 >= $since
                 }
             )+)+
@@ -82,8 +98,6 @@ decisions! {
         parks_unsuited_jobs,
         /// One of at most two voters may hold an unbounded lease.
         allows_unbounded_leases,
-        /// Every node answers a forwarded query about a stream, instead of taking it for a read.
-        forwards_stream_queries,
     }
     RULES_SHARING {
         /// The directory `secrets` exists.
@@ -98,8 +112,6 @@ decisions! {
         has_node_health,
     }
     RULES_HISTORY {
-        /// Members keep the history database, and backups include it.
-        has_archive,
         /// Ended jobs beyond `resident-jobs=` move from memory to the archive.
         evicts_ended_jobs,
         /// The directory `tofu` exists.
@@ -110,10 +122,6 @@ decisions! {
         starts_with_overlay_pools,
         /// An event marks that all states of a workspace have the new cluster key.
         announces_rewrapped_states,
-    }
-    RULES_MIGRATION {
-        /// Nodes report their platform, and the virtual hardware of each VM.
-        has_platforms,
     }
     RULES_VOLUMES {
         /// A disk is known to be blank, present or missing, and the nodes search for a missing one.
@@ -126,8 +134,6 @@ decisions! {
         has_unique_instance_ids,
         /// A VM's devices and its MAC address are stored, instead of derived from its spec and id.
         stores_devices,
-        /// A platform has CPU features, the size of shared storage, and the features that it lacks.
-        has_extended_platforms,
         /// Placement avoids nodes with a disk problem, and those on which the VM has failed to start.
         avoids_unfit_nodes,
         /// Placement counts the space of snapshots and volumes, besides that of first disks.
@@ -150,16 +156,6 @@ decisions! {
         remembers_former_nodes,
         /// `clear` and `rollback` of a workspace can name a lock, and `require-lock=yes` demands one.
         checks_lock_on_rollback,
-        /// Images can be imported from container registries.
-        has_container_images,
-        /// A node reports that its copy of an image is damaged, and not only that it is gone.
-        reports_damaged_images,
-        /// The report of cloud-init has its warnings.
-        reports_cloud_init_warnings,
-        /// Every member understands probes.
-        has_connectivity_probes,
-        /// A published port keeps the wildcard address of the other IP family.
-        keeps_wildcard_addresses,
     }
     RULES_VOLUME_LIFECYCLE {
         /// The history records the user who caused an event.
@@ -196,26 +192,12 @@ decisions! {
         ignores_written_out_defaults,
         /// A new MAC address is a hash, so that a restored cluster and its original differ.
         hashes_mac_addresses,
-        /// Saved memory has an XXH3 checksum, instead of SHA-256.
-        checks_memory_with_xxh3,
-        /// Nodes report the skew of their clocks.
-        reports_clocks,
-        /// A plan's run reports its warnings.
-        reports_plan_warnings,
-        /// The history records each session in a guest.
-        records_sessions,
-        /// Nodes run the gateway, and serve the names of VMs.
-        has_gateway,
     }
     RULES_CALLS {
-        /// `call` files work, and a verb can wait for a sleeping VM to wake.
-        has_calls,
         /// A change that a sleeper's saved memory would not fit waits for the next boot.
         defers_changes_of_sleepers,
         /// A container's VM records the image, mounts and secrets of its last boot.
         records_last_boot,
-        /// Every node reads the output of a container's service.
-        reads_service_output,
         /// A VM's generation ID changes when its disks get other contents.
         renews_generation_ids,
         /// The search for a cycle in `after=` follows only VMs that the owner may name.
@@ -236,12 +218,6 @@ decisions! {
         locks_out_released_uids,
         /// The names in `env=` may contain `.` and `-`.
         allows_punctuation_in_env,
-        /// Nodes report problems of their gateway and their network.
-        reports_network_health,
-        /// Nodes report a guest's file systems, what keeps it awake, and its pause for a storage move.
-        reports_guest_details,
-        /// A certificate records when it was first issued, and when its CA wants it renewed.
-        records_renewal_information,
     }
     RULES_SWEEPS {
         /// An array takes input.
@@ -250,10 +226,6 @@ decisions! {
         marks_failed_dependencies,
         /// The output of a job's earlier attempts is kept, and the job records their nodes.
         keeps_earlier_attempts,
-        /// A node reports the kind of a VM's condition beside its message.
-        reports_condition_kinds,
-        /// A node reports whether the problem of its part `disk` is that of the shared storage.
-        marks_shared_storage_problems,
         /// `revert with-image=yes` starts a VM that has failed.
         starts_reverted_failures,
         /// A container's VM records the images with which it has run well, and pruning keeps them.
@@ -266,8 +238,6 @@ decisions! {
         warns_of_images_of_clones,
         /// The restart of a VM with `after=` records whether its earlier process has exited.
         tracks_earlier_processes,
-        /// `env-=NAME=VALUE` removes only a variable with that value, and likewise for secrets and NICs.
-        compares_removed_values,
         /// The call of `set` warns if a file loses its options, or if other VMs refer to the name that it gives up.
         warns_of_lost_settings,
         /// Each time of a plan's schedule starts a round of saves, even during a run, and two missed ones are overdue.
@@ -278,10 +248,6 @@ decisions! {
         records_renewal_times,
         /// A kept volume records the snapshots and settings of its disk, and a call warns if one is attached.
         describes_kept_disks,
-        /// A node can announce the shutdown of its host, during which its VMs with `ha=restore` are saved.
-        saves_before_shutdown,
-        /// A container's entry point waits for its shares with `--keep`.
-        awaits_kept_shares,
         /// A new VM's UUID differs from that of the same number in another cluster with the same name.
         has_unique_uuids,
         /// CPUs are compared without the features of nested virtualisation.
@@ -298,8 +264,6 @@ decisions! {
         limits_repeated_failures,
         /// A volume records a failed write until its next one.
         records_failed_volume_writes,
-        /// A job's result counts the processes that were killed at its end or by its memory limit.
-        counts_killed_processes,
         /// The state keeps the evidence that warnings need: a VM's former name and that a plan has saved it, the
         /// volumes that a snapshot has lost, the failed runs of a schedule, and an image's `WORKDIR`.
         records_evidence_for_warnings,
@@ -307,15 +271,9 @@ decisions! {
         keeps_arrays_whole,
         /// A job with `in=files` is pending until its input is closed, and may be a schedule.
         awaits_job_files,
-        /// A node keeps the files that a job has not changed in its input's archive, which older releases do not read.
-        shares_unchanged_job_files,
         /// A container's version includes its boot settings. A rollback returns to them, and an update keeps the
         /// snapshot of the last version that has worked.
         records_versions,
-        /// A container's guest reports the directories that another image would lack.
-        records_unmounted_data,
-        /// A node reports why a VM's checks fail while its health is still unknown.
-        reports_early_check_failures,
         /// `undo-recovery` asks the VM's plans for a new backup.
         saves_after_undo,
         /// The backups on a removed node no longer count, even if another node takes its name.

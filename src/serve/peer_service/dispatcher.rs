@@ -31,7 +31,7 @@ impl PeerDispatcher {
     pub(super) fn admit(&self, cert_info: &CertInfo) -> Result<(), String> {
         match (cert_info.purpose, self.0.ninep_acceptor.get()) {
             (CertPurpose::User, Some(ninep_acceptor)) => ninep_acceptor.admit(cert_info),
-            (CertPurpose::User, None) if self.0.wait_text.get().is_some() => Ok(()),
+            (CertPurpose::User, None) if self.0.wait_text.lock().is_some() => Ok(()),
             (CertPurpose::User, None) => Err("the node is starting and has no tree yet; try again".to_owned()),
             _ => Ok(()),
         }
@@ -95,7 +95,7 @@ impl PeerHandler for PeerDispatcher {
     fn serve_ninep(&self, stream: ServerStream, cert_info: CertInfo, from: SocketAddr) -> BoxFuture<'static, ()> {
         let ninep_acceptor = self.0.ninep_acceptor.get().cloned();
         let is_user = cert_info.purpose == CertPurpose::User;
-        let wait_text = self.0.wait_text.get().filter(|_| is_user).cloned();
+        let wait_text = self.0.wait_text.lock().clone().filter(|_| is_user);
         Box::pin(async move {
             match (ninep_acceptor, wait_text) {
                 // The handshake may have admitted it only for the notice.

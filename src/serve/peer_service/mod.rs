@@ -35,6 +35,7 @@ use blixard_text::dial::ANY_HOST;
 use blixard_util::supervisor::Supervisor;
 use dispatcher::PeerDispatcher;
 use forwarder::PeerForwarder;
+use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -67,10 +68,10 @@ struct ServiceState {
     relay: OnceLock<Arc<Relay>>,
     ninep_acceptor: OnceLock<NinepDispatcher>,
     /// What users are told until there is a tree.
-    wait_text: OnceLock<WaitText>,
+    wait_text: Mutex<Option<WaitText>>,
 }
 
-type WaitText = Arc<dyn Fn() -> String + Send + Sync>;
+pub(super) type WaitText = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The components that exist once the log is open.
 struct OpenLog {
@@ -102,7 +103,7 @@ impl PeerService {
             agent: SetOnce::new(),
             relay: OnceLock::new(),
             ninep_acceptor: OnceLock::new(),
-            wait_text: OnceLock::new(),
+            wait_text: Mutex::default(),
         });
         let mut service = PeerService { state, identity, peers, port: 0 };
         if !member.address.is_empty() {
@@ -190,7 +191,7 @@ impl PeerService {
     }
 
     pub(super) fn explain_wait(&self, text: WaitText) {
-        let _first = self.state.wait_text.set(text);
+        *self.state.wait_text.lock() = Some(text);
     }
 
     /// Enables 9P on the peer port, once the tree exists.

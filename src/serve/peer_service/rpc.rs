@@ -1,13 +1,13 @@
-//! The handlers for other nodes' RPCs: join, a new Raft id, an address change, a new certificate and the cluster
-//! keys.
+//! The handlers for other nodes' RPCs: join, a new Raft id, an address change, a new certificate, the cluster keys
+//! and the end of an upgrade.
 
 use super::credentials::{authority_key, check_has_ca_key, members_secret, sign_certificate};
 use super::join::join;
 use super::{OpenLog, ServiceState, peers_of};
-use crate::cluster_keys;
+use crate::{cluster_keys, upgrade};
 use blixard_cluster::{bootstrap, ca};
 use blixard_engine_state::node::Exclusion;
-use blixard_engine_state::{Command, Node, Principal, RaftId, Reply, State};
+use blixard_engine_state::{Command, Node, NodeRole, Principal, RaftId, Reply, State};
 use blixard_ninep::tls::cert_info::CertInfo;
 use blixard_peers::rpc::{PeerRequest, PeerResponse};
 use blixard_peers::{Peer, host_and_port};
@@ -38,8 +38,15 @@ pub(super) async fn handle(
             find_caller(opened, caller, |_| true).await?.ok_or_else(|| node_removed_error(caller))?;
             cluster_keys::response(&service.data_dir).await
         }
+        (PeerRequest::FinishUpgrade { without }, Some(caller)) => {
+            if find_caller(opened, caller, |node| node.role == NodeRole::Voter).await?.is_none() {
+                return Err(Refusal::denied("no permission: run this on a voter"));
+            }
+            upgrade::finish_without(&opened.engine, &without).await.map(|()| PeerResponse::Upgraded)
+        }
         (
             PeerRequest::NewRaft { .. }
+            | PeerRequest::FinishUpgrade { .. }
             | PeerRequest::Moved { .. }
             | PeerRequest::Certify { .. }
             | PeerRequest::ClusterKeys,

@@ -2,7 +2,7 @@
 #![allow(dead_code, reason = "each test executable uses a part")]
 
 use blixard::engine::state::ENTRY_FORMAT;
-use blixard::engine::state::rules::RULES_POSITIONAL;
+use blixard::engine::state::rules::{RULES_MIGRATION, RULES_POSITIONAL, RULES_SERVED_MIN};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,11 +13,14 @@ pub struct Release(pub u8);
 
 impl Release {
     pub const FIRST: Release = Release(RULES_POSITIONAL);
+    pub const SECOND: Release = Release(RULES_MIGRATION);
+    /// The newest one that is released.
+    pub const LAST: Release = Release(RULES_SERVED_MIN);
     pub const CURRENT: Release = Release(ENTRY_FORMAT);
 
-    /// Oldest first.
+    /// Oldest first. No release had the rules between the first and the second.
     pub fn all() -> impl Iterator<Item = Release> {
-        (Release::FIRST.0..=Release::CURRENT.0).map(Release)
+        [Release::FIRST].into_iter().chain((Release::SECOND.0..=Release::CURRENT.0).map(Release))
     }
 
     pub fn path(self, file: &str) -> PathBuf {

@@ -192,3 +192,32 @@ fn the_rules_for_swtpm_are_added_once_and_purged_alone() {
     );
     assert_eq!(String::from_utf8_lossy(&output.stdout), "1\n/srv/** r,\n", "{output:?}");
 }
+
+/// Runs `preinst` over a stand-in for an installed release, whose daemon lists these nodes or is down without any.
+fn preinst(stamp: &str, member: &str, nodes: &str) -> Output {
+    run_script(&format!(
+        r#"export DPKG_ROOT=$work; data=$work/srv/data; mkdir -p $work/usr/bin $data
+        printf '%s\n' '#!/bin/sh' '[ $1 != check-config ] || exec echo data /srv/data' \
+            '[ -n "{nodes}" ] && printf "%s\n" name {nodes}' > $work/usr/bin/blixard
+        chmod +x $work/usr/bin/blixard
+        echo '{member}' > $data/member.toml; [ -z '{stamp}' ] || echo {stamp} > $data/format
+        sh packaging/deb/preinst upgrade"#
+    ))
+}
+
+#[test]
+fn only_a_cluster_of_the_last_release_is_upgraded_node_by_node() {
+    let last = blixard::engine::state::rules::RULES_SERVED_MIN.to_string();
+    for (stamp, member, nodes, is_accepted, hint) in [
+        (last.as_str(), "[[peer]]", "alpha beta", true, ""),
+        ("27", "", "alpha", true, ""),
+        ("27", "[[peer]]", "alpha beta", false, "'systemctl stop blixard' on all its 2 nodes"),
+        ("", "", "alpha worker", false, "rules 16"),
+        ("27", "[[peer]]", "", true, "only once all others are upgraded"),
+    ] {
+        let output = preinst(stamp, member, nodes);
+        let text = stderr(&output);
+        assert_eq!((output.status.success(), text.is_empty()), (is_accepted, hint.is_empty()), "{output:?}");
+        assert!(text.contains(hint), "{text}");
+    }
+}

@@ -70,7 +70,7 @@ pub(super) fn add(call: &mut Call, state: &State, command: &Command, reply: &Rep
         Command::NodeJoin { .. } | Command::NodeRaftNew { .. } | Command::NodeReach { .. } => {}
         Command::LeaseRenew { .. } | Command::LeaseExpire { .. } | Command::NodeSet { .. } => {}
         Command::NodeAdapters { .. } | Command::NodeHealth { .. } | Command::NodePlatform(_) => {}
-        Command::NodeClock(_) | Command::NodeShuttingDown => {}
+        Command::NodeClock(_) | Command::NodeShuttingDown | Command::RaiseRules { .. } => {}
         Command::Hostdev { .. } | Command::HostDevices { .. } => {}
         Command::JobNew { .. } | Command::Job { .. } | Command::JobInput { .. } => {}
         Command::JobReport { .. } | Command::JobsDue | Command::Routes { .. } => {}

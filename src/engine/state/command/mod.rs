@@ -492,6 +492,11 @@ pub enum Command {
         subject: Option<crate::Subject>,
         is_accepted: bool,
     },
+    /// Raises the rules although some nodes have not announced them. Those nodes cannot read this entry, so they take
+    /// no part until they are upgraded.
+    RaiseRules {
+        rules: u8,
+    },
 }
 
 impl Command {
@@ -565,7 +570,7 @@ impl Command {
             Command::NodeJoin { .. } | Command::NodeRaftNew { .. } | Command::NodeReach { .. } => None,
             Command::LeaseRenew { .. } | Command::LeaseExpire { .. } | Command::NodeAdapters { .. } => None,
             Command::NodeHealth { .. } | Command::NodePlatform(_) | Command::NodeClock(_) => None,
-            Command::NodeShuttingDown => None,
+            Command::NodeShuttingDown | Command::RaiseRules { .. } => None,
             Command::Hostdev { .. } | Command::HostDevices { .. } => None,
             Command::JobInput { .. } | Command::JobReport { .. } | Command::JobsDue => None,
             Command::Routes { .. } | Command::JobRuns { .. } | Command::Queue { .. } => None,

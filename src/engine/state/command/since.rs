@@ -8,7 +8,8 @@ use crate::image::ImportReport;
 use crate::node::platform::Feature;
 use crate::rules::{
     RULES_CALLS, RULES_DISK_IMAGES, RULES_HISTORY, RULES_MIGRATION, RULES_MONITORING, RULES_POSITIONAL, RULES_RISKS,
-    RULES_SHARING, RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE, RULES_VOLUMES,
+    RULES_SAFE_DEFAULTS, RULES_SHARING, RULES_SNAPSHOTS, RULES_STORED_INPUT, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE,
+    RULES_VOLUMES,
 };
 use crate::{
     AdapterVerb, Declaration, ExternalVerb, JobReport, JobVerb, KeyVerb, NodeVerb, ObjectKind, QueueVerb, SecretVerb,
@@ -17,11 +18,17 @@ use crate::{
 use blixard_util::added;
 
 impl Command {
+    /// True if the command puts its own rules into force, instead of waiting until every node has announced them.
+    pub fn sets_rules(&self) -> bool {
+        matches!(self, Command::Init { .. } | Command::RaiseRules { .. })
+    }
+
     /// The rules that this command needs, which is also the oldest entry format that can hold it. There is no wildcard
     /// arm, so that a new command or verb cannot be sent to an older node by mistake.
     pub fn since(&self) -> u8 {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
+            Command::RaiseRules { .. } => RULES_SAFE_DEFAULTS,
             Command::Risk { .. }
             | Command::Node { verb: NodeVerb::UndrainAndReturn, .. }
             | Command::ClusterKey { verb: KeyVerb::Exported { .. } }

@@ -50,6 +50,7 @@ impl fmt::Display for Command {
                 write!(f, "vms/{vm} report recovery attempt={attempt} {report}")
             }
             Command::NodeDown => f.write_str("node down"),
+            Command::RaiseRules { rules } => write!(f, "raise-rules rules={rules}"),
             Command::NodeShuttingDown => f.write_str("node shutting-down"),
             Command::Risk { name, subject, is_accepted } => {
                 write!(f, "risks {} name={}", if *is_accepted { "accept" } else { "unaccept" }, quote(name))?;

@@ -9,7 +9,7 @@
 //! cluster that is upgraded node by node therefore writes only formats that all its nodes can read. Both encodings are
 //! canonical: equal values give equal bytes.
 
-use crate::rules::{RULES_POSITIONAL, RULES_RISKS};
+use crate::rules::{RULES_POSITIONAL, RULES_SAFE_DEFAULTS};
 use crate::{Command, Entry, Job, State};
 use blixard_util::msgpack;
 use blixard_util::mutants::{Mutant, injected};
@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 use std::io::{self, BufWriter, Write};
 
 /// The newest entry format, which is also the highest rules number that this release supports.
-pub const ENTRY_FORMAT: u8 = RULES_RISKS;
+pub const ENTRY_FORMAT: u8 = RULES_SAFE_DEFAULTS;
 /// The oldest entry format that is read.
 pub const ENTRY_FORMAT_MIN: u8 = 15;
 /// The newest state format.

@@ -34,6 +34,7 @@ use crate::node::health::report_node_health;
 use crate::node::lease::{expire_lease, renew_lease};
 use crate::node::membership::{NodeJoinArgs, announce_node, replace_raft_id};
 use crate::node::platform::report_platform;
+use crate::node::upgrade::force_rules;
 use crate::node::votes::record_voters;
 use crate::operation::apply::{create_operation, expire_operations, operation_verb};
 use crate::operation::update::step::settle_updates;
@@ -183,11 +184,11 @@ fn run_idempotent(tx: &mut Transaction<'_>, command: &Command, call: Option<&mut
     Ok(reply)
 }
 
-/// Refuses a command that needs newer rules. The first entry of a cluster sets them.
+/// Refuses a command that needs newer rules.
 fn check_rules(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
     let rules = tx.rules().number();
     // `since` visits every attribute, which an upgraded cluster is spared.
-    if rules >= ENTRY_FORMAT || command.since() <= rules || matches!(command, Command::Init { .. }) {
+    if rules >= ENTRY_FORMAT || command.since() <= rules || command.sets_rules() {
         return Ok(());
     }
     let needed = command.since();
@@ -277,6 +278,7 @@ fn authorize(tx: &Transaction<'_>, command: &Command) -> Result<(), Refusal> {
         Command::NodeUp { .. }
         | Command::NodeDown
         | Command::NodeShuttingDown
+        | Command::RaiseRules { .. }
         | Command::NodeJoin { .. }
         | Command::NodeRaftNew { .. }
         | Command::NodeReach { .. }
@@ -384,6 +386,7 @@ fn handle(tx: &mut Transaction<'_>, command: &Command) -> Result<Reply, Refusal>
             let reply = announce_node(tx, address, *entry_format, release)?;
             follow_nodes(tx).map(|()| reply)
         }
+        Command::RaiseRules { rules } => force_rules(tx, *rules),
         Command::LeaseRenew { counter, length_ms, .. } => renew_lease(tx, *counter, *length_ms),
         Command::LeaseExpire { node, counter } => expire_lease(tx, *node, *counter),
         Command::Votes { previous_seq, voters, next } => record_voters(tx, *previous_seq, voters, *next),

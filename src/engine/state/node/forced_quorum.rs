@@ -5,9 +5,9 @@
 
 use super::Exclusion;
 use super::apply::change_node;
-use super::upgrade::raise_rules;
+use super::upgrade::{force_rules, raise_rules};
 use super::votes::VoterRecord;
-use crate::rules::RULES_RISKS;
+use crate::rules::RULES_SERVED_MIN;
 use crate::transaction::Transaction;
 use crate::transaction::context::Context;
 use crate::{ArchiveRecord, ENTRY_FORMAT, EntryId, EventKind, Node, NodeId, NodeRole, Principal, RaftId, State};
@@ -61,12 +61,9 @@ impl State {
         // One of them may have been used.
         tx.state.nodes.invites.clear();
         raise_rules(tx);
-        if let Some(older) = state.nodes.iter().find(|node| node.entry_format < RULES_RISKS) {
-            return Err(Refusal::busy(format!(
-                "node '{}' is busy: it runs an older release, and would let the dropped voters in; use 'blixard \
-                 cluster restore' with this data directory instead",
-                older.name
-            )));
+        // Older rules cannot store that a voter is dropped, and the other nodes had no quorum to announce a release.
+        if tx.rules().number() < RULES_SERVED_MIN {
+            force_rules(tx, ENTRY_FORMAT)?;
         }
         let (_events, records) = cx.finish(&mut state.directories);
         Ok((state, records))

@@ -9,7 +9,7 @@ pub(super) mod lease;
 pub mod membership;
 pub(super) mod platform;
 pub(super) mod table;
-mod upgrade;
+pub(super) mod upgrade;
 pub mod votes;
 
 use super::rules::RULES_POSITIONAL;

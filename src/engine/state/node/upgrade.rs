@@ -1,9 +1,11 @@
 //! Raises the rules at the end of an upgrade.
 
+use super::apply::change_node;
 use crate::archive::emit::switch_history;
 use crate::transaction::Transaction;
 use crate::vm::upgrade::adopt_volume_rules;
-use crate::{EventKind, Subject};
+use crate::{EventKind, NodeId, Reply, Subject};
+use blixard_text::Refusal;
 
 /// Raises the rules to the highest number that every node supports.
 pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
@@ -17,4 +19,19 @@ pub(super) fn raise_rules(tx: &mut Transaction<'_>) {
         switch_history(tx);
         tx.cx.event(Subject::Cluster, EventKind::RulesRaised(rules));
     }
+}
+
+/// Raises the rules without the nodes that have not announced them. Such a node reads no further entry until it is
+/// upgraded, so it is recorded as supporting them.
+pub(crate) fn force_rules(tx: &mut Transaction<'_>, rules: u8) -> Result<Reply, Refusal> {
+    let behind: Vec<NodeId> =
+        tx.state.nodes.iter().filter(|node| node.entry_format < rules).map(|node| node.id).collect();
+    if behind.is_empty() {
+        return Ok(Reply::Unchanged);
+    }
+    for id in behind {
+        change_node(tx, id, EventKind::Set, |node| node.entry_format = rules)?;
+    }
+    raise_rules(tx);
+    Ok(Reply::Done)
 }

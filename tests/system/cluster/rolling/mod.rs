@@ -1,38 +1,25 @@
-//! Rolling upgrade under write load. Commands in the new format are refused until the last node is upgraded, and no
-//! write is lost. An old node cannot join an upgraded cluster.
+//! Rolling upgrade under write load. The rules rise with the last node, and no write is lost. An old node cannot join
+//! an upgraded cluster.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, form_cluster};
 use crate::support::wait::wait_for;
-use blixard::engine::state::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
+use blixard::engine::state::rules::RULES_SERVED_MIN;
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT, STATE_FORMAT_MIN};
-use rustix::io::Errno;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio_util::sync::CancellationToken;
 
 mod soak;
+mod whole;
 
-/// A command that needs `RULES_DISK_IMAGES`, which the first release lacks.
-const NEW_VM: &str = "name=published image=tiny publish=18080:80\n";
-
-/// The stand-in for the older release.
+/// The stand-in for the last release.
 fn older_binary() -> PathBuf {
     crate::node::fixture::example("older")
 }
 
-/// Asserts that every node refuses a new-format command while one of the `old` nodes cannot read it.
-fn assert_new_format_refused(nodes: &[Node], old: &[&str]) {
+fn assert_rules(nodes: &[Node], rules: u8) {
     for node in nodes {
-        let refused = node.write("vms/new", NEW_VM).unwrap_err();
-        assert_eq!(refused.raw_os_error(), Some(Errno::AGAIN.raw_os_error()), "{refused}");
-        let err = node.read("err");
-        let message = err.lines().last().unwrap();
-        let reason = format!("cannot read this command yet (format {RULES_DISK_IMAGES}): upgrade it first");
-        assert!(message.contains(&reason), "{message}");
-        assert!(
-            old.iter().any(|name| message.contains(&format!("node '{name}'"))),
-            "{message} should name one of {old:?}"
-        );
+        assert_eq!(node.value("status", "rules"), Some(rules.to_string()), "{}", NAMES[node.index]);
     }
 }
 
@@ -66,13 +53,13 @@ fn rolling_upgrade_loses_no_write() {
         let format_of = |name: &&str| nodes[0].value(&format!("nodes/{name}/status"), "entry-format").unwrap();
         NAMES.iter().take(3).map(format_of).collect()
     };
-    let (before, newest) = (RULES_POSITIONAL.to_string(), ENTRY_FORMAT.to_string());
+    let (before, newest) = (RULES_SERVED_MIN.to_string(), ENTRY_FORMAT.to_string());
     await_convergence(&nodes);
     assert_eq!(formats(&nodes), [&*before; 3]);
     let mut acknowledged = Vec::new();
-    for index in 0..3 {
-        assert_new_format_refused(&nodes, &NAMES[index..3]);
-        let (stop, count, name) = (CancellationToken::new(), AtomicUsize::new(0), NAMES[index]);
+    for (index, name) in NAMES.into_iter().take(3).enumerate() {
+        assert_rules(&nodes, RULES_SERVED_MIN);
+        let (stop, count) = (CancellationToken::new(), AtomicUsize::new(0));
         let (before, rest) = nodes.split_at_mut(index);
         let (replaced, after) = rest.split_first_mut().unwrap();
         std::thread::scope(|scope| {
@@ -101,8 +88,7 @@ fn rolling_upgrade_loses_no_write() {
         await_convergence(&nodes);
     }
     assert_eq!(formats(&nodes), [&*newest; 3]);
-    nodes[1].write("vms/new", NEW_VM).unwrap();
-    await_convergence(&nodes);
+    assert_rules(&nodes, ENTRY_FORMAT);
     // A downgrade is refused and changes nothing.
     nodes[2].stop();
     nodes[2].program = older_binary();
@@ -117,7 +103,6 @@ fn rolling_upgrade_loses_no_write() {
         "the store is unchanged"
     );
     for node in &nodes {
-        assert!(node.read("vms/published/spec").contains("publish=18080:80"), "every node has applied the command");
         check_users(node, &acknowledged);
     }
 }
@@ -139,7 +124,7 @@ fn old_and_new_nodes_join_a_mixed_cluster() {
     gamma.join(beta);
     await_voters(&nodes, 3);
     await_convergence(&nodes);
-    assert_new_format_refused(&nodes, &["alpha", "gamma"]);
+    assert_rules(&nodes, RULES_SERVED_MIN);
 }
 
 /// Such a node would stop at the first entry or snapshot that it cannot read.
@@ -150,7 +135,7 @@ fn node_with_an_incompatible_format_cannot_join() {
     alpha.bootstrap();
     let (token, address) = (alpha.token("voter"), beta.address());
     let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
-    let (entries, snapshots) = (RULES_POSITIONAL, (STATE_FORMAT_MIN - 1).to_string());
+    let (entries, snapshots) = (RULES_SERVED_MIN, (STATE_FORMAT_MIN - 1).to_string());
     let newer = (STATE_FORMAT + 1).to_string();
     let others: [(&[&str], String); 3] = [
         (&["--snapshots", &newer], format!("this cluster's snapshots have format {STATE_FORMAT}, but blixard ")),

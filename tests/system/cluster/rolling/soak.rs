@@ -1,8 +1,6 @@
-//! Rolling upgrades from the real binaries of earlier releases, with running guests and jobs.
-//!
-//! `BLIXARD_PREVIOUS` names the binary of the commit in the test's name, so each test needs a run of its own.
+//! A rolling upgrade from the real binary of the last release, `BLIXARD_PREVIOUS`, with running guests and jobs.
 
-use super::{NEW_VM, check_users, write_users};
+use super::{assert_rules, check_users, write_users};
 use crate::cluster::consistency::check_states;
 use crate::cluster::guest::migration::workload::Workload;
 use crate::cluster::jobs::{JobCleanup, final_state, start_job};
@@ -10,10 +8,7 @@ use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters, lea
 use crate::cluster::processes::Leftovers;
 use crate::support::wait::wait_for;
 use blixard::engine::state::ENTRY_FORMAT;
-use blixard::engine::state::rules::{
-    RULES_CALLS, RULES_DISK_IMAGES, RULES_MIGRATION, RULES_POSITIONAL, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE,
-    RULES_VOLUMES,
-};
+use blixard::engine::state::rules::RULES_SERVED_MIN;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,36 +19,7 @@ const CURRENT: &str = env!("CARGO_BIN_EXE_blixard");
 const RESTARTS_MAX: usize = 20;
 
 #[test]
-fn release_1a2e359_is_upgraded_node_by_node_and_no_guest_restarts() {
-    upgrade_from(RULES_POSITIONAL);
-}
-
-#[test]
-fn release_b30a01da_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
-    upgrade_from(RULES_MIGRATION);
-}
-
-#[test]
-fn release_40cd7544_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
-    upgrade_from(RULES_VOLUMES);
-}
-
-#[test]
-fn release_ca313cec_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
-    upgrade_from(RULES_VOLUME_LIFECYCLE);
-}
-
-#[test]
-fn release_06ddf06c_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
-    upgrade_from(RULES_CALLS);
-}
-
-#[test]
-fn release_f8cfd3ce_is_upgraded_node_by_node_and_a_guest_migrates_to_a_new_node() {
-    upgrade_from(RULES_SWEEPS);
-}
-
-fn upgrade_from(rules: u8) {
+fn the_last_release_is_upgraded_node_by_node_and_no_guest_restarts() {
     let previous = std::env::var_os("BLIXARD_PREVIOUS").map(PathBuf::from);
     let previous =
         previous.expect("BLIXARD_PREVIOUS must name the previous release's binary: see tests/tools/build-release");
@@ -64,7 +30,7 @@ fn upgrade_from(rules: u8) {
     let _leftovers;
     let mut nodes = old_cluster(&lab, &previous);
     _leftovers = Leftovers::of(&nodes);
-    assert_eq!(nodes[0].value("version", "entry-format"), Some(rules.to_string()), "{previous:?} is another release");
+    assert_rules(&nodes, RULES_SERVED_MIN);
     for (node, attributes) in nodes.iter().zip(["", "disk=64M", "ha=restart"]) {
         start_guest(node, attributes);
     }
@@ -76,17 +42,13 @@ fn upgrade_from(rules: u8) {
     let rounds = [(0, current), (0, &previous), (0, current), (1, current), (2, current)];
     let mut acknowledged = Vec::new();
     for (round, (index, program)) in rounds.into_iter().enumerate() {
-        if rules < RULES_DISK_IMAGES {
-            assert!(nodes.iter().all(|node| node.write("vms/new", NEW_VM).is_err()));
-        }
+        assert_rules(&nodes, RULES_SERVED_MIN);
         acknowledged.extend(replace(&mut nodes, index, program, round));
         // Only alpha is new. The rollback that follows has to read everything that it stores here.
         if round == 0 {
             replicate(&mut nodes, 1, 0);
             replicate(&mut nodes, 0, 1);
-            if rules >= RULES_MIGRATION {
-                migrate_and_return(&lab, &nodes[1], &nodes[0]);
-            }
+            migrate_and_return(&lab, &nodes[1], &nodes[0]);
         }
         // Only gamma is old.
         if round == 3 {
@@ -95,10 +57,8 @@ fn upgrade_from(rules: u8) {
         await_convergence(&nodes);
         assert_eq!(guest_identities(&nodes[index]), identities, "round {round}");
     }
-    nodes[0].write("vms/new", NEW_VM).unwrap();
-    if rules < ENTRY_FORMAT {
-        assert_rollback_is_refused(&mut nodes[2], &previous);
-    }
+    assert_rules(&nodes, ENTRY_FORMAT);
+    assert_rollback_is_refused(&mut nodes[2], &previous);
 
     for (node, job) in nodes.iter().zip(&jobs) {
         assert_eq!(guest_identities(node), identities);
@@ -258,8 +218,7 @@ fn assert_rollback_is_refused(node: &mut Node, previous: &Path) {
     node.stop();
     node.program = previous.to_owned();
     let refusal = node.start_error(&[]);
-    // The first release's wording, and that of later ones.
-    assert!(refusal.contains("is another version's") || refusal.contains("has format"), "{refusal}");
+    assert!(refusal.contains("has format"), "{refusal}");
     node.program = CURRENT.into();
     node.start(&[]);
 }

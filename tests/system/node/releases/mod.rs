@@ -1,4 +1,4 @@
-//! Compatibility with earlier releases: their stored data still opens, and their interface still exists.
+//! Compatibility with earlier releases: their stored data still opens, and the interface of the last one still exists.
 
 mod disks;
 mod expected;
@@ -251,18 +251,26 @@ fn a_replay_that_contradicts_the_audit_trail_is_refused() {
     assert_eq!(changed, ["lock", "log/raft/0000000000000001.log"]);
 }
 
+/// The names in the section of the changelog that lists what this release has removed.
+fn removed_names() -> Vec<String> {
+    let changelog = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/CHANGELOG.md")).unwrap();
+    let newest = changelog.split("\n## ").nth(1).unwrap();
+    let section = newest.split("\n### ").find(|section| section.starts_with("Removed")).unwrap_or_default();
+    let first_cells = section.lines().filter_map(|row| row.split('|').nth(1));
+    first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
+}
+
 #[test]
-fn interface_of_every_release_still_exists() {
+fn interface_of_the_last_release_exists_or_is_in_the_changelog() {
     let mut node = simulated();
     let populate = releases::directory().join("populate");
     let interface = releases::directory().join("interface");
     let output = node.shell("sh", &format!("'{}' >&2 && '{}'", populate.display(), interface.display()));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let today: BTreeSet<String> = String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
-    for release in Release::all() {
-        let offered = release.lines("interface.txt");
-        let missing: Vec<_> = offered.difference(&today).collect();
-        assert!(!offered.is_empty() && missing.is_empty(), "{release:?} offered: {missing:#?}");
-    }
+    let (offered, removed) = (Release::LAST.lines("interface.txt"), removed_names());
+    let is_removed = |item: &String| removed.iter().any(|name| item == name || item.starts_with(&format!("{name} ")));
+    let missing: Vec<_> = offered.difference(&today).filter(|item| !is_removed(item)).collect();
+    assert!(!offered.is_empty() && missing.is_empty(), "the last release offered: {missing:#?}");
     node.stop();
 }
