@@ -76,7 +76,7 @@ pub fn check_length(input_bytes: usize) -> Result<(), Refusal> {
     check_size(input_bytes.saturating_sub(INPUT_BYTES_MAX - BYTES_MAX))
 }
 
-/// The input that makes a node store exactly this text. Older nodes lack [`UNCHECKED`], so it is added only if needed.
+/// The input that makes a node store exactly this text. It has [`UNCHECKED`] only if it needs that.
 pub fn verbatim(text: &[u8]) -> Vec<u8> {
     match parse(text) {
         Ok(userdata) if userdata.text.as_bytes() == text => text.to_vec(),

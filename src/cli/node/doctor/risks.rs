@@ -5,7 +5,7 @@ use blixard_engine_host::net::checks::{Check, Finding};
 
 const CHECK: Check = Check("risks");
 
-/// None for an older node.
+/// None if the caller may not read them.
 pub(super) async fn check(client: &Cluster) -> Option<Finding> {
     let count = client.risks().await.ok()?.iter().filter(|risk| !risk.accepted).count();
     let remedy = "run 'blixard risks', and mend or accept each";

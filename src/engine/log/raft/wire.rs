@@ -30,7 +30,7 @@ pub(super) enum RaftRequest {
         members: BTreeSet<u64>,
         timeout: Duration,
     },
-    /// The recipient lacks an entry that it has acknowledged, and must rejoin. Older releases close the connection.
+    /// The recipient lacks an entry that it has acknowledged, and must rejoin.
     Reverted,
 }
 

@@ -1,6 +1,5 @@
 //! Raises the rules at the end of an upgrade.
 
-use super::apply::change_node;
 use crate::archive::emit::switch_history;
 use crate::transaction::Transaction;
 use crate::vm::upgrade::adopt_volume_rules;
@@ -30,7 +29,7 @@ pub(crate) fn force_rules(tx: &mut Transaction<'_>, rules: u8) -> Result<Reply, 
         return Ok(Reply::Unchanged);
     }
     for id in behind {
-        change_node(tx, id, EventKind::Set, |node| node.entry_format = rules)?;
+        tx.state.nodes.change(tx.cx, id, EventKind::Set, |node| node.entry_format = rules)?;
     }
     raise_rules(tx);
     Ok(Reply::Done)

@@ -292,7 +292,6 @@ impl VolumeDriver for MemoryDriver {
         let mut decoder = Decoder::new(data);
         decoder.summary(how).await?;
         decoder.store_companions(volume, how).await?;
-        // An older release sends no more than that.
         let received = decode(decoder.peek(ENCODED_BYTES_MAX).await?)?.unwrap_or_default();
         self.edit(volume, |slot| slot.volume = Some(received)).await
     }

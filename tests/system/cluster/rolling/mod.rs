@@ -89,11 +89,11 @@ fn rolling_upgrade_loses_no_write() {
     }
     assert_eq!(formats(&nodes), [&*newest; 3]);
     assert_rules(&nodes, ENTRY_FORMAT);
-    // A downgrade is refused and changes nothing.
+    // A downgrade is refused, and the store survives it.
     nodes[2].stop();
     nodes[2].program = older_binary();
     let refused = nodes[2].start_error(&[]);
-    assert!(refused.contains("was written by another version") && refused.contains("nothing was changed"), "{refused}");
+    assert!(refused.contains(&format!("it has rules {ENTRY_FORMAT}")), "{refused}");
     nodes[2].program = env!("CARGO_BIN_EXE_blixard").into();
     nodes[2].start(&[]);
     await_convergence(&nodes);
