@@ -27,6 +27,14 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     Err(NotText { line, column, encoding: encoding.name() })
 }
 
+/// Like [`decode`], for the start of a stream. It leaves out a last character that further bytes may complete.
+pub fn decode_prefix(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
+    let mut decoder = encoding_rs::UTF_8.new_decoder();
+    let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+    let (_, _, is_malformed) = decoder.decode_to_string(bytes, &mut text, false);
+    if is_malformed { decode(bytes) } else { Ok(text.into()) }
+}
+
 impl From<NotText> for Refusal {
     fn from(error: NotText) -> Refusal {
         Refusal::invalid(error.to_string())
@@ -42,6 +50,13 @@ impl From<NotText> for std::io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_last_character_of_a_prefix_may_be_unfinished() {
+        assert_eq!(decode_prefix(b"caf\xc3").unwrap(), "caf");
+        assert_eq!(decode_prefix(b"\xff\xfea\0b").unwrap(), "a");
+        assert_eq!(decode_prefix(b"caf\xe9\n"), Err(NotText { line: 1, column: 4, encoding: "UTF-8" }));
+    }
 
     #[test]
     fn malformed_text_is_refused_with_its_place_and_encoding() {

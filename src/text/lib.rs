@@ -39,7 +39,7 @@ pub mod yes_no;
 pub use attribute_doc::AttributeDoc;
 pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
-pub use encoding::{BYTE_ORDER_MARK, NotText, decode};
+pub use encoding::{BYTE_ORDER_MARK, NotText, decode, decode_prefix};
 pub use escape::{escaped, is_unprintable, one_line};
 pub use hex::encode as hex;
 pub use message::{Message, Part};

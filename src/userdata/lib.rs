@@ -11,7 +11,7 @@ mod template;
 mod yaml;
 
 use blixard_text::userdata::{BYTES_MAX, check_size};
-use blixard_text::{Refusal, decode};
+use blixard_text::{Refusal, decode, decode_prefix};
 use format::{Format, GZIP_MAGIC, gunzip};
 pub use parts::Advice;
 
@@ -61,9 +61,7 @@ pub fn check_prefix(input: &[u8]) -> Result<(), Refusal> {
     if after_unchecked_line(input).is_some() || input.starts_with(GZIP_MAGIC) {
         return Ok(());
     }
-    // The next write may complete the last character.
-    let mut ends = (0..char::MAX_LEN_UTF8).map(|cut| input.len().saturating_sub(cut));
-    let Some(text) = ends.find_map(|end| decode(input.split_at(end).0).ok()) else { return parse(input).map(drop) };
+    let text = decode_prefix(input).map_err(|error| Refusal::invalid(format!("invalid userdata: {error}")))?;
     let Some((lines, _unfinished)) = text.rfind('\n').map(|end| text.split_at(end + 1)) else { return Ok(()) };
     match parse(lines.as_bytes()) {
         Err(refusal) if is_beyond_repair(lines.trim_start()) => Err(refusal),

@@ -15,12 +15,13 @@ use crate::core::table::{BlobFile, RequestContext};
 use blixard_engine_state::vm::check_takes_userdata;
 use blixard_engine_state::{Command, Conditions, Principal, State, VmId, VmVerb};
 use blixard_fs_tree::{Caller, Completion, Handle, OpenMode, gone};
-use blixard_text::{Code, Refusal, message};
+use blixard_text::{Code, NotText, Refusal, message};
 use blixard_userdata::{self as userdata, Userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -196,23 +197,21 @@ impl Draft {
     }
 
     /// Appended text is decoded by itself, because it may have a byte order mark of its own.
-    fn input(&self) -> Result<Vec<u8>, Refusal> {
+    fn input(&self, decode: fn(&[u8]) -> Result<Cow<'_, str>, NotText>) -> Result<Vec<u8>, Refusal> {
         let (stored, written) = self.contents.as_deref().unwrap_or_default().split_at(self.stored_bytes);
         if stored.is_empty() {
             return Ok(written.to_vec());
         }
-        Ok([stored, blixard_text::decode(written)?.as_bytes()].concat())
+        Ok([stored, decode(written)?.as_bytes()].concat())
     }
 
     fn check_prefix(&self) -> Result<(), Refusal> {
-        // The next write may complete a character.
-        let Ok(input) = self.input() else { return Ok(()) };
-        userdata::check_prefix(&input)
+        userdata::check_prefix(&self.input(blixard_text::decode_prefix)?)
     }
 
     /// None if nothing is to be saved.
     fn parse(&self) -> Option<Result<Userdata, Refusal>> {
-        self.contents.is_some().then(|| userdata::parse(&self.input()?))
+        self.contents.is_some().then(|| userdata::parse(&self.input(blixard_text::decode)?))
     }
 
     /// Makes the checks of the close and of the commit.
