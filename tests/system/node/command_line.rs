@@ -16,10 +16,13 @@ fn help_is_a_command() {
 #[test]
 fn a_certificate_may_last_as_long_as_the_ca_allows() {
     use blixard::cluster::ca::DAYS_MAX;
+    const USAGE_ERROR: i32 = 2;
     for command in ["ca issue", "user create --out ann.pem"] {
         let is_accepted = |days: u64| {
-            let line = format!("blixard {command} ann --days {days}");
-            blixard::cli::command().try_get_matches_from(line.split(' ')).is_ok()
+            // Neither the node nor the directory exists, so an accepted line fails later, with another status.
+            let line = format!("--at unix!/absent {command} ann --data /absent --days {days}");
+            let output = std::process::Command::new(env!("CARGO_BIN_EXE_blixard")).args(line.split(' ')).output();
+            output.unwrap().status.code() != Some(USAGE_ERROR)
         };
         assert!(is_accepted(DAYS_MAX) && !is_accepted(DAYS_MAX + 1), "{command}");
     }

@@ -317,23 +317,23 @@ fn contexts_select_the_nodes_and_the_identity() {
 }
 
 #[test]
-fn users_add_does_both_steps_or_neither() {
+fn user_create_does_both_steps_or_neither() {
     let secure = node_with_ann();
     let dir = secure.node.dir();
-    let run = |line: &str| blixard(dir, &format!("--at {} users {line}", secure.unix()));
-    expect(&mut run("add ann --out second.pem"), 1, "blixard ca issue ann");
-    expect(&mut run("add bob --out ann.pem"), 1, "ann.pem exists");
-    expect(&mut run("add bob --out missing/bob.pem"), 1, "was not created");
-    expect(run("add bob --data").arg(dir.join("empty")), 1, "CA key not found");
+    let run = |line: &str| blixard(dir, &format!("--at {} user {line}", secure.unix()));
+    expect(&mut run("create ann --out second.pem"), 1, "blixard ca issue ann");
+    expect(&mut run("create bob --out ann.pem"), 1, "ann.pem exists");
+    expect(&mut run("create bob --out missing/bob.pem"), 1, "was not created");
+    expect(run("create bob --out bob.pem --data").arg(dir.join("empty")), 1, "CA key not found");
     init_cluster(&dir.join("other"), &[]);
-    expect(run("add bob --data").arg(dir.join("other")), 1, "belongs to another cluster");
-    expect(&mut run("add bob within=vms/9"), 1, "was not found");
+    expect(run("create bob --out bob.pem --data").arg(dir.join("other")), 1, "belongs to another cluster");
+    expect(&mut run("create bob --out bob.pem within=vms/9"), 1, "was not found");
     assert!(!dir.join("bob.pem").exists() && !secure.node.read("users/list").contains("bob"));
     expect(&mut run("list"), 0, "operator");
     expect(&mut run("rm ../vms"), 1, "invalid name");
 
     expect(&mut run("rm ann"), 0, "");
-    expect(&mut run("add ann --out new.pem"), 0, "created user 'ann'");
+    expect(&mut run("create ann --out new.pem"), 0, "created user 'ann'");
     let me = |identity: &str| blixard(dir, &format!("--at {} --identity {identity} cat me", secure.host));
     expect(&mut me("new.pem"), 0, "user ann\nrole viewer");
     expect(&mut me("ann.pem"), 1, "ask an admin for a new one");
