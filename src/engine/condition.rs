@@ -68,7 +68,8 @@ impl fmt::Display for Condition {
             Condition::WriteFailed(WriteFault::NoSpace) => {
                 write!(
                     f,
-                    "its disk cannot be written: the host's file system is full; the guest is paused until there is space"
+                    "its disk cannot be written: the host's file system is full; the guest is paused until there is \
+                     space"
                 )
             }
             Condition::WriteFailed(WriteFault::Other) => {
