@@ -45,7 +45,7 @@ async fn every_stored_vm_keeps_its_mac_uuid_hardware_and_instance_id() {
     let mut found = BTreeSet::new();
     for entry in std::fs::read_dir(releases::directory()).unwrap() {
         let path = entry.unwrap().path();
-        // The fixture of unreleased rules is recorded anew whenever they change.
+        // The fixture of unreleased rules is recorded again whenever they change.
         if path != Release::CURRENT.path("") {
             found.extend(of_fixture(&path).await);
         }

@@ -145,7 +145,7 @@ impl Nodes {
             Place::Backups => {
                 let (backups, is_complete) = self.reported(client.backups(&self.subject)).await?;
                 found.extend(backups.iter().map(of_version));
-                // This entry only lists the name. A lookup resolves it anew.
+                // This entry only lists the name. A lookup resolves it again.
                 found.extend(backups.last().filter(|_| is_complete).map(|last| (LATEST.to_owned(), link_to(last))));
             }
             Place::File { version, path } => {
