@@ -19,6 +19,7 @@ mod escape;
 pub mod guest_file;
 pub mod host;
 pub mod kv;
+pub mod lines;
 pub mod log_filter;
 mod message;
 pub mod name;
