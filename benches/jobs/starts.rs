@@ -57,7 +57,7 @@ async fn plain_arguments(client: &Client, images: &str) -> Vec<String> {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     let ctl = client.open(&format!("jobs/{id}/ctl"), open::WRITE_ONLY).await.unwrap();
-    ctl.write(0, b"cancel").await.unwrap();
+    ctl.write(0, b"cancel\n").await.unwrap();
     assert_eq!(read(client, &format!("jobs/{id}/wait")).await, "cancelled\n");
     let plain = |word: &str| match word {
         "socket,id=channel,fd=0" => "null,id=channel".to_owned(),
@@ -85,7 +85,7 @@ fn plain_qemu(arguments: &[String]) -> f64 {
 async fn start_shared_vm(client: &Client) {
     let file = client.open("vms/new", open::READ_WRITE).await.unwrap();
     file.write(0, b"name=host image=tiny memory=128M\n").await.unwrap();
-    client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"start").await.unwrap();
+    client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"start\n").await.unwrap();
     while !read(client, "vms/host/status").await.contains("\nguest ready\n") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -135,6 +135,6 @@ pub async fn starts(daemon: &Daemon) {
         row(isolation, median(ours.split_off(1)), "QEMU's boot to a shell", plain, "");
     }
     // The VM would outlive the daemon.
-    client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"kill").await.unwrap();
+    client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"kill\n").await.unwrap();
     assert_eq!(read(&client, "vms/host/wait").await, "stopped\n");
 }

@@ -55,12 +55,14 @@ pub enum Resumption {
 /// What the writes to a file mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writes {
-    /// Each write is a whole request, such as the lines for `ctl`. Read-only files have this value too.
-    Requests,
+    /// Lines, such as the verbs for `ctl`, which take effect once they have ended. Read-only files have this value too.
+    Lines,
+    /// One request of any length and form, whose end the file finds by itself.
+    Request,
     /// The file is read-only, but looks like one to edit. A refusal must say how to change the attributes in it.
     ThroughSet,
-    /// The file joins the chunks of a text, and drops a last chunk that ends inside a line.
-    ChunkedText,
+    /// Lines that replace or extend a text. The text is saved whenever a write leaves no line unfinished.
+    Text,
     /// Bytes for a device of a guest.
     Device,
     /// Bytes for a command. The close ends its input.
@@ -81,7 +83,12 @@ impl Writes {
 
     /// Whether the close has an effect. The server must then be told if the writer was killed.
     pub fn acts_at_close(self) -> bool {
-        self.is_replaced_at_close() || matches!(self, Writes::ChunkedText | Writes::Input)
+        self.is_replaced_at_close() || matches!(self, Writes::Text | Writes::Input)
+    }
+
+    /// Whether the file holds back an unfinished line until a read, an fsync or the close.
+    pub fn takes_lines(self) -> bool {
+        matches!(self, Writes::Lines | Writes::Text)
     }
 
     /// Whether the file answers a write at [`CONFIRM_OFFSET`](crate::document::CONFIRM_OFFSET).
@@ -105,12 +112,12 @@ pub enum Format {
 }
 
 impl Behaviour {
-    /// A text, or a file that takes requests.
+    /// A text, or a file that takes lines.
     pub const PLAIN: Behaviour = Behaviour {
         blocking: None,
         sizing: None,
         resumption: Resumption::Never,
-        writes: Writes::Requests,
+        writes: Writes::Lines,
         format: Format::Text,
     };
     pub const JSON: Behaviour = Behaviour::PLAIN.in_format(Format::Json);
@@ -137,9 +144,10 @@ impl Behaviour {
     pub const CALL: Behaviour = Behaviour::PLAIN.blocked(BlockingKind::Reply);
 
     // Files whose contents take several writes.
+    pub const REQUEST: Behaviour = Behaviour::PLAIN.taking(Writes::Request);
     pub const DISPLAY: Behaviour = Behaviour::PLAIN.taking(Writes::Device);
     pub const INPUT: Behaviour = Behaviour::PLAIN.taking(Writes::Input);
-    pub const RULES: Behaviour = Behaviour::PLAIN.taking(Writes::ChunkedText);
+    pub const RULES: Behaviour = Behaviour::PLAIN.taking(Writes::Text);
     pub const SECRET: Behaviour = Behaviour::PLAIN.taking(Writes::Upload);
     pub const IMAGE: Behaviour = Behaviour::PLAIN.taking(Writes::Upload).in_format(Format::Binary);
     pub const DISK: Behaviour = Behaviour::EXPORT.taking(Writes::Upload);
@@ -199,6 +207,7 @@ pub const BY_NAME: &[(Behaviour, &[&str])] = &[
     (Behaviour::JOB_OUTPUT, &["out", "err"]),
     (Behaviour::CONSOLE, &["console"]),
     (Behaviour::CALL, &["call"]),
+    (Behaviour::REQUEST, &["apply", "upload", "query", "query.csv", "query.json"]),
     (Behaviour::DISPLAY, &["vnc"]),
     (Behaviour::INPUT, &["in"]),
     (Behaviour::RULES, &["routes"]),

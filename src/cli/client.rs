@@ -119,7 +119,7 @@ pub(super) enum ClientCommand {
         /// The kind of object: a directory that has a `new` file, such as vms, or its singular, such as vm
         kind: String,
         /// The object's attributes; `blixard cat KIND/new` lists them. With '-', or with none and a file as standard
-        /// input, each line of the input creates an object, all in one transaction of at most 64 KiB
+        /// input, each line of the input creates an object, in one transaction for each 64 KiB
         #[arg(value_name = "ATTR=VALUE")]
         attrs: Vec<String>,
         /// Wait until the object has settled, with an optional timeout, and print its state

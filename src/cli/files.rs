@@ -3,7 +3,7 @@
 use super::{spec_file, userdata};
 use crate::job_link::{Link, await_end};
 use crate::job_warnings::{read_ended, warn_of_end};
-use blixard_api::behaviour::{Behaviour, Writes};
+use blixard_api::behaviour::Behaviour;
 use blixard_api::call::{Line, Outcome, asks_for_call_reply};
 use blixard_api::document::CONFIRM_OFFSET;
 use blixard_client::Cluster;
@@ -16,7 +16,7 @@ use blixard_ninep::client::{ClientError, ClientFile, Follow, is_directory};
 use blixard_ninep::linux::{Attributes, mode, open};
 use blixard_ninep::{MSIZE_MAX, Qid};
 use blixard_text::kv::KeyValues;
-use blixard_text::{Code, Refusal, attrs, duration, time, yes_no};
+use blixard_text::{Code, Refusal, attrs, duration, lines, time, yes_no};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
@@ -61,14 +61,16 @@ pub(super) async fn new(
         }
     };
     let created = if asks_for_call_reply(text.as_bytes()) {
+        if text.len() > attrs::TEXT_BYTES_MAX {
+            return Err(Failure::TransactionTooLong(attrs::TEXT_BYTES_MAX));
+        }
         // The reply has the warnings.
         confirm_all(client, Write::to_file(&path, text.as_bytes()), None).await?;
         create_as_call(client, kind, &text).await?
     } else {
-        let prepared = prepare(client, &path, text.as_bytes()).await?;
-        let file = client.ninep().open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-        let numbers = file.write_and_read(text.as_bytes()).await.map_err(at(&path))?;
-        print(&numbers)?;
+        let first_transaction = lines::LineBuffer::default().push(text.as_bytes()).into_iter().next();
+        let prepared = prepare(client, &path, &first_transaction.map(|batch| batch.text).unwrap_or_default()).await?;
+        let numbers = create_all(client, &path, text.as_bytes()).await?;
         let numbers = String::from_utf8_lossy(&numbers);
         if let Some(prepared) = prepared {
             prepared.report();
@@ -79,6 +81,31 @@ pub(super) async fn new(
         if let Some(file) = WaitFile::open_if_requested(client, &object, wait).await? {
             file.print_state(&["cancelled", "deleted"]).await?;
         }
+    }
+    Ok(())
+}
+
+/// Prints and returns the numbers of the new objects. A long text takes several transactions, so it can fail after
+/// some were created.
+async fn create_all(client: &Cluster, path: &str, text: &[u8]) -> Result<Vec<u8>, Failure> {
+    let file = client.ninep().open(path, open::READ_WRITE).await.map_err(at(path))?;
+    if text.len() <= attrs::TEXT_BYTES_MAX {
+        let numbers = file.write_and_read(text).await.map_err(at(path))?;
+        print(&numbers)?;
+        return Ok(numbers.into());
+    }
+    let written = write_in_pieces(&file, text).await.map_err(at(path));
+    let numbers = file.read_all().await.map_err(at(path));
+    if let Ok(numbers) = &numbers {
+        print(numbers)?;
+    }
+    written.and(numbers)
+}
+
+/// The node joins the lines that this cuts.
+async fn write_in_pieces(file: &ClientFile, text: &[u8]) -> Result<(), ClientError> {
+    for piece in text.chunks(file.write_max()) {
+        file.write(0, piece).await?;
     }
     Ok(())
 }
@@ -208,9 +235,8 @@ pub(super) async fn write(
     }
     let mut data = given.map_or_else(read_stdin, Ok)?;
     let writes = Behaviour::of_path(path).writes;
-    // This is the whole text, and the server would wait for the rest of its last line.
-    if writes == Writes::ChunkedText && attrs::check_not_split(&data).is_err() {
-        data.push(b'\n');
+    if writes.takes_lines() {
+        data = lines::terminated(data);
     }
     if path.ends_with("/userdata") && !append {
         userdata::check(path, &data)?;

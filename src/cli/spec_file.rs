@@ -1,11 +1,13 @@
-//! The input of `blixard new KIND < FILE`: one object per line, sent in one write.
+//! The input of `blixard new KIND < FILE`: one object per line.
 
 use blixard_command::failure::Failure;
 use blixard_command::output::warn;
-use blixard_text::attrs::{self, TEXT_BYTES_MAX};
-use blixard_text::unexpanded;
+use blixard_text::{attrs, unexpanded};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, Read};
+
+/// The whole input is held in memory.
+const INPUT_BYTES_MAX: usize = 64 << 20;
 
 /// Reads standard input if the only word is `-`, or if there are no words and it is a regular file. A pipe needs the
 /// `-`, because an inherited one may never be closed. With `closes_input`, lines without `in=` get `in=none`.
@@ -24,7 +26,7 @@ pub(super) fn read_if_requested(words: &[String], closes_input: bool) -> Result<
         _ => return Ok(None),
     }
     let mut bytes = Vec::new();
-    io::stdin().lock().take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(Failure::Input)?;
+    io::stdin().lock().take(INPUT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(Failure::Input)?;
     let text = prepare(&bytes, closes_input)?;
     // The tree reports a malformed line.
     for line in attrs::parse_document(text.as_bytes()).unwrap_or_default() {
@@ -33,10 +35,10 @@ pub(super) fn read_if_requested(words: &[String], closes_input: bool) -> Result<
     Ok(Some(text))
 }
 
-/// The text to write. It is never empty and ends with a newline, so the tree cannot take it for part of a longer text.
+/// The text to write. It is never empty, and ends with a newline.
 fn prepare(bytes: &[u8], closes_input: bool) -> Result<String, Failure> {
-    if bytes.len() > TEXT_BYTES_MAX {
-        return Err(Failure::TransactionTooLong(TEXT_BYTES_MAX));
+    if bytes.len() > INPUT_BYTES_MAX {
+        return Err(Failure::InvalidArguments("the input exceeds the limit of 64 MiB; split it"));
     }
     let input = blixard_text::decode(bytes).map_err(|error| Failure::Input(error.into()))?;
     let mut text = String::new();
@@ -45,7 +47,7 @@ fn prepare(bytes: &[u8], closes_input: bool) -> Result<String, Failure> {
         let prefix = if closes_input && lacks_input(line) { "in=none " } else { "" };
         text.extend([prefix, line, "\n"]);
     }
-    if text.len() > TEXT_BYTES_MAX { Err(Failure::TransactionTooLong(TEXT_BYTES_MAX)) } else { Ok(text) }
+    Ok(text)
 }
 
 /// False for a malformed line, which the tree reports with its original columns.
@@ -63,11 +65,5 @@ mod tests {
         assert_eq!(text, "in=none cmd=a # in=open\r\n\r\n# b\ncmd=c in=open\n");
         assert_eq!(prepare(b"cmd=a\n", false).unwrap(), "cmd=a\n");
         assert_eq!(prepare(b"", false).unwrap(), "\n");
-    }
-
-    #[test]
-    fn the_limit_is_that_of_one_write() {
-        assert!(prepare(&vec![b'\n'; TEXT_BYTES_MAX], false).is_ok());
-        assert!(prepare(&vec![b'\n'; TEXT_BYTES_MAX + 1], false).is_err());
     }
 }

@@ -3,6 +3,7 @@
 use crate::file::{File, LineReader};
 use crate::internal::{CallFile, Reading, quote_attribute};
 use crate::{Call, Error, Events, Preview, Vm, call, listing, preview, view};
+use blixard_api::behaviour::Behaviour;
 use blixard_api::call::asks_for_call_reply;
 use blixard_api::lines;
 use blixard_ninep::client::{Client, ClientOptions, NodeList};
@@ -123,7 +124,9 @@ impl Cluster {
     /// Writes to a file of the tree, such as `vms/web/userdata`, in one message, and closes it.
     pub async fn write(&self, path: &str, data: impl AsRef<[u8]>) -> Result<(), Error> {
         let file = File::open(self, path, open::WRITE_ONLY).await?;
-        file.write(data.as_ref()).await?;
+        let data = data.as_ref().to_vec();
+        let takes_lines = Behaviour::of_path(path).writes.takes_lines();
+        file.write(&if takes_lines { blixard_text::lines::terminated(data) } else { data }).await?;
         file.confirm().await?;
         file.raw.close().await.map_err(|error| Error::at(path, error))
     }

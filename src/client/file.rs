@@ -77,7 +77,7 @@ async fn with_message(cluster: &Cluster, path: &str, error: ClientError) -> Erro
     Error::at(path, explain(cluster.ninep(), path, error, &ErrorLog::default()).await)
 }
 
-/// A node could take a text without a last newline for a part of a longer one.
+/// A node holds back a last line that has no newline.
 pub(crate) fn terminated(text: &str) -> String {
     format!("{}\n", text.trim_end_matches('\n'))
 }

@@ -10,7 +10,7 @@ use blixard_engine_state::ingress::{IngressReport, origin, parse_host};
 use blixard_engine_state::{AccessTarget, Command, Node, Permission, Principal, State};
 use blixard_fs_tree::Credential;
 use blixard_fs_tree::logins::{self, Grant};
-use blixard_fs_tree::{Caller, Completion, Handle, OpenMode};
+use blixard_fs_tree::{Caller, Completion, Handle, Lines, OpenMode};
 use blixard_gateway::ingress::protocol::LOGIN_PATH;
 use blixard_text::attrs::{self, shown};
 use blixard_text::host::HTTPS_PORT;
@@ -189,5 +189,9 @@ impl Handle for LoginHandle {
 
     fn is_confidential(&self) -> bool {
         true
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        self.reply.rehearse(std::future::ready(parse(&line.text)))
     }
 }

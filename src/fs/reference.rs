@@ -141,8 +141,8 @@ mod tests {
             if row.sizing.is_none() {
                 assumed.sizing = None;
             }
-            if file.write_right(true).is_none() && row.writes == Writes::Requests {
-                assumed.writes = Writes::Requests;
+            if file.write_right(true).is_none() && row.writes == Writes::Lines {
+                assumed.writes = Writes::Lines;
             }
             assert_eq!(assumed, row, "{path} disagrees with BY_NAME in src/api/behaviour.rs");
         }

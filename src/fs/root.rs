@@ -83,7 +83,7 @@ static FILES: &[FileDef] = &[
     row::file(16, "export", Stream(specs::open_export, None), Readers::USERS,
         "a spec file of the users, pools, queues, VMs and hooks that you may change").behaves_as(Behaviour::SHORT),
     row::file(17, "apply", Stream(specs::open_apply, Some(Permission::Create)), Readers::ANYONE,
-        "write a spec file and then `diff` or `apply`; read the changes"),
+        "write a spec file and then `diff` or `apply`; read the changes").behaves_as(Behaviour::REQUEST),
     row::file(public_file::TOKENS, "tokens", Stream(users::tokens::open_own, Some(Permission::Read)), Readers::USERS,
         "your own tokens for HTTP; write `issue` or `revoke token=ID`").behaves_as(Behaviour::SHORT),
     row::file(19, "certificates", Live(crate::certificates::list), Readers::USERS,
@@ -93,7 +93,7 @@ static FILES: &[FileDef] = &[
     row::file(public_file::ERRORS, "errors", Live(errors), Readers::ANYONE.and_guests(),
         "your recent errors as data, a line of JSON each"),
     row::file(22, "upload", Stream(crate::upload::open, Some(Permission::Create)), Readers::USERS,
-        "write the contents of a large file=, read the hash that names them"),
+        "write the contents of a large file=, read the hash that names them").behaves_as(Behaviour::REQUEST),
     row::file(23, "dump", Stream(crate::dump::open, Some(Permission::Create)), Readers::USERS,
         "the files inside snapshots and backups; read it for its requests"),
     CALL.numbered(24),
@@ -283,7 +283,8 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
          tail -n 1 err                                                    why the last write failed\n\n\
          Read a ctl file for its verbs, and a `new` file for its attributes. Attributes are attr=value;\n\
          quote spaces: 'it''s'. A backslash escapes in both kinds of quotes; scripts can write a JSON string.\n\
-         All lines of one write take effect, or none. Names are links to numbers.\n\
+         A line acts at its newline or at the close. All lines of one write take effect, or none.\n\
+         Names are links to numbers.\n\
          `call` takes the verbs of ctl, and its reply waits for their work: done, failed ERRNO REASON or\n\
          unknown REASON. With reply=call, a `new` file replies in the same way, after created PATH.\n\
          With preview=yes, either replies with what the write would take away, and changes nothing.\n\

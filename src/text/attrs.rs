@@ -4,15 +4,12 @@
 //! backslash, and the quote itself is `''` or `\"`. Double quotes take all escapes of a JSON string. A word without
 //! `=` is a verb or a flag. `!attr=value` marks a secret.
 
-use super::{BYTE_ORDER_MARK, Code, Refusal, decode};
+use super::{BYTE_ORDER_MARK, Code, NotText, Refusal, decode};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-/// The maximum size of one write.
+/// The maximum size of a line, and of the lines of one transaction.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
-
-/// Programs split long output into writes of a multiple of this size. stdio's buffers are 4 or 8 KiB.
-const BUFFER_BYTES: usize = 4096;
 
 /// The initial capacity for the words of a line. Few lines have more.
 const WORDS_CAPACITY: usize = 8;
@@ -61,20 +58,31 @@ pub enum Escapes {
 /// EMSGSIZE beyond [`TEXT_BYTES_MAX`]. EINVAL, with line and column, for malformed text, a control character other than
 /// tab, an unclosed quote, a repeated attribute or an empty word.
 pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
+    parse_lines_after(0, text)
+}
+
+/// Like [`parse_lines`], for the part of a text that follows `lines_before` other lines.
+pub fn parse_lines_after(lines_before: usize, text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     if text.len() > TEXT_BYTES_MAX {
-        let message =
-            format!("the text is too long: {} bytes exceed the limit of {TEXT_BYTES_MAX} per write", text.len());
-        return Err(Refusal::new(Code::TooLong, message));
+        return Err(line_too_long());
     }
-    check_not_split(text).and_then(|()| parse_document(text))
+    parse_part(lines_before, text)
 }
 
 /// Like [`parse_lines`], for a whole text of any length.
 pub fn parse_document(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
-    let text = decode(text)?;
+    parse_part(0, text)
+}
+
+pub fn line_too_long() -> Refusal {
+    Refusal::new(Code::TooLong, format!("the line is too long: the limit is {TEXT_BYTES_MAX} bytes"))
+}
+
+fn parse_part(lines_before: usize, text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
+    let text = decode(text).map_err(|error| NotText { line: lines_before + error.line, ..error })?;
     let mut lines = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
-        let number = index + 1;
+        let number = lines_before + index + 1;
         let line = line.strip_suffix('\r').unwrap_or(line);
         // Concatenated files have a byte order mark on later lines too.
         let line = without_quoted_crlf(line.trim_start_matches(BYTE_ORDER_MARK));
@@ -97,20 +105,6 @@ fn without_quoted_crlf(line: &str) -> Cow<'_, str> {
     let ends_line = |rest: &str| rest.starts_with(r"\n") || rest.strip_prefix(['\'', '"']).is_some_and(ends_word);
     let is_kept = |(at, c): &(usize, char)| *c != '\r' || !line.get(at + 1..).is_some_and(ends_line);
     Cow::Owned(line.char_indices().filter(is_kept).map(|(_, c)| c).collect())
-}
-
-/// Rejects a write that looks split by the writer's buffer: a multiple of the buffer size that ends within a line. Each
-/// write takes effect on its own, so both halves of the line would be misinterpreted. Fails with EMSGSIZE.
-pub fn check_not_split(text: &[u8]) -> Result<(), Refusal> {
-    if text.is_empty() || !text.len().is_multiple_of(BUFFER_BYTES) || text.ends_with(b"\n") {
-        return Ok(());
-    }
-    let message = format!(
-        "the text is too long for the writing program's buffer: it ends in the middle of a line after {} bytes; send \
-         it in one write: ... | dd bs=64k iflag=fullblock of=FILE",
-        text.len()
-    );
-    Err(Refusal::new(Code::TooLong, message))
 }
 
 /// Rejects control characters. If the text is printed to a terminal later, they could hide the preceding text.
@@ -438,16 +432,6 @@ mod tests {
         assert_eq!(outcome(b"a=1 '' b"), "line 1, column 5: invalid word: it is empty");
         assert_eq!(outcome(b"a='\\t'"), r"line 1, column 4: invalid escape: within single quotes, use \n or \\");
         assert_eq!(parse_lines(&vec![b'#'; TEXT_BYTES_MAX + 1]).unwrap_err().code, Code::TooLong);
-    }
-
-    #[test]
-    fn a_line_split_by_a_buffer_is_rejected() {
-        let text = "start\n".repeat(2_000);
-        for cut in [4096, 8192] {
-            assert_eq!(parse_lines(&text.as_bytes()[..cut]).unwrap_err().code, Code::TooLong);
-            assert!(parse_lines(&text.as_bytes()[..cut - 1]).is_ok());
-        }
-        assert!(parse_lines(&[b'\n'; 8192]).is_ok());
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl Client {
     /// `echo TEXT > PATH`
     pub async fn write(&self, path: &str, text: &str) -> Result<(), Refusal> {
         let handle = self.open(path, OpenMode { write: true, ..OpenMode::default() })?;
-        wait(handle.write(0, Bytes::copy_from_slice(text.as_bytes()))).await.map(drop)
+        wait(handle.write(0, as_written(path, text))).await.map(drop)
     }
 
     /// `exec 3> PATH`
@@ -75,7 +75,7 @@ impl Client {
     /// Writes a request and reads the response from the same open file.
     pub async fn request(&self, path: &str, text: &str) -> Result<String, Refusal> {
         let handle = self.open(path, OpenMode { read: true, write: true, ..OpenMode::default() })?;
-        wait(handle.write(0, Bytes::copy_from_slice(text.as_bytes()))).await?;
+        wait(handle.write(0, as_written(path, text))).await?;
         read_all(&*handle).await
     }
 
@@ -95,6 +95,12 @@ impl OpenFile {
     pub async fn write(&self, text: &str) -> Result<(), Refusal> {
         wait(self.0.write(0, Bytes::copy_from_slice(text.as_bytes()))).await.map(drop)
     }
+}
+
+/// A file of lines gets all of them in one transaction.
+fn as_written(path: &str, text: &str) -> Bytes {
+    let takes_lines = blixard::fs::tree::Behaviour::of_path(path).writes.takes_lines();
+    if takes_lines { blixard::text::lines::terminated(text.into()).into() } else { text.to_owned().into() }
 }
 
 async fn read_all(handle: &dyn Handle) -> Result<String, Refusal> {

@@ -16,3 +16,9 @@ pub mod releases;
 pub mod skip;
 pub mod table;
 pub mod wait;
+
+/// The text with a last newline if the file takes lines, so that they are all one transaction.
+pub fn as_written(path: &str, text: &str) -> Vec<u8> {
+    let takes_lines = blixard::api::behaviour::Behaviour::of_path(path).writes.takes_lines();
+    if takes_lines { blixard::text::lines::terminated(text.into()) } else { text.into() }
+}

@@ -8,7 +8,7 @@ use super::table::{CallFile, RequestContext};
 use super::verbs;
 use super::warnings::{AcceptedWrite, Preview, take_preview, warning_lines};
 use blixard_engine_state::Command;
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::Refusal;
 use blixard_text::attrs::AttrLine;
 use bytes::Bytes;
@@ -42,17 +42,27 @@ impl Handle for CallHandle {
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
-        }
+        self.write_lines(Lines::alone(data))
+    }
+
+    fn write_lines(&self, lines: Lines) -> Completion<usize> {
         // A submission that yields to the scheduler could be overtaken by a later write of the same connection. Their
         // order decides which VMs get the last capacity.
-        self.replies.write(data.len(), unconstrained(submit(self.open.for_write(&data), self.file, data)))
+        self.replies.write(lines.text.len(), unconstrained(submit(self.open.for_reply(&lines), self.file, lines)))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let (open, file) = (self.open.for_rehearsal(&line), self.file);
+        self.replies.rehearse(async move {
+            let mut lines = open.record_error(parse(file, &line))?;
+            open.record_error(take_preview(&mut lines))?;
+            open.record_error(CtlPlan::new(&open, file.verbs, &lines))?.rehearse(&open).await
+        })
     }
 }
 
-async fn submit(open: OpenContext, file: &'static CallFile, data: Bytes) -> Result<Accepted, Refusal> {
-    let mut lines = open.record_error(parse(file, &data))?;
+async fn submit(open: OpenContext, file: &'static CallFile, written: Lines) -> Result<Accepted, Refusal> {
+    let mut lines = open.record_error(parse(file, &written))?;
     let is_preview = open.record_error(take_preview(&mut lines))?;
     let plan = open.record_error(CtlPlan::new(&open, file.verbs, &lines))?;
     let repeats_risks = (file.repeats_risks)(&open.server.state(), &lines);
@@ -90,8 +100,8 @@ async fn commit(
     Ok(Accepted::new(warning_lines(write.all_remarks(&commands, &replies)), work))
 }
 
-fn parse(file: &CallFile, data: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
-    let mut lines = parse_verbs(data)?;
+fn parse(file: &CallFile, written: &Lines) -> Result<Vec<AttrLine>, Refusal> {
+    let mut lines = parse_verbs(written)?;
     if lines.is_empty() {
         return Err(Refusal::invalid("invalid text: no verb was given; read this file for its usage"));
     }

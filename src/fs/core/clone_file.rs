@@ -1,20 +1,24 @@
 //! The handle of a kind's `new` file: write attributes, then read the reply from the same open.
 
-use super::handles::{OpenContext, submit, submit_call, with_line_number};
+use super::handles::{OpenContext, submit, submit_call};
 use super::reply_buffer::ReplyBuffer;
 use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
 use super::table::{CloneFile, KindTable};
-use super::warnings::{AcceptedWrite, Preview, take_preview, warning_lines};
+use super::warnings::{AcceptedWrite, Preview, rehearse, take_preview, warning_lines};
 use blixard_api::call::{Line, REPLY_ATTRIBUTE, asks_for_call_reply, asks_for_preview};
 use blixard_engine_state::{Command, Reply, State};
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::attrs::{self, shown};
 use blixard_text::{Attr, Refusal, typography};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 
 const USAGE_FOOTER: &str = "# With reply=call, each write has its own reply: created PATH, then done or failed ERRNO REASON.\n\
      # With preview=yes on each line, nothing is created, and the reply has the warnings.\n";
+
+/// The unread numbers of one open: those of more than 100,000 objects.
+const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct CloneHandle {
     open: OpenContext,
@@ -23,31 +27,49 @@ pub(super) struct CloneHandle {
     mode: OpenMode,
     /// The ids that the last write has created.
     numbers: ReplyBuffer,
+    /// The unread ids of the earlier writes of the same text.
+    earlier_numbers: Mutex<Vec<u8>>,
     /// Takes the place of `numbers` from the first `reply=call` on, so that no later write can discard a reply.
     queue: OnceLock<Arc<ReplyQueue>>,
 }
 
 impl Handle for CloneHandle {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        match self.queue.get() {
-            Some(queue) => queue.read(count),
-            None => self.numbers.read(count, || ((self.file.usage)(&self.open.server.state()) + USAGE_FOOTER).into()),
+        if let Some(queue) = self.queue.get() {
+            return queue.read(count);
         }
+        let mut unread = std::mem::take(&mut *self.earlier_numbers.lock());
+        if !unread.is_empty() {
+            unread.extend(self.numbers.take_unread());
+            self.numbers.set(unread);
+        }
+        self.numbers.read(count, || ((self.file.usage)(&self.open.server.state()) + USAGE_FOOTER).into())
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        if data.is_empty() {
-            return Completion::Now(Ok(0));
+        self.write_lines(Lines::alone(data))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let open = self.open.for_rehearsal(&line);
+        let commands = self.keep_numbers(&line).and_then(|()| self.commands(&open, &line));
+        let rehearsal = async move { rehearse(&open, open.record_error(commands)?).await };
+        match self.queue.get() {
+            Some(queue) => queue.rehearse(rehearsal),
+            None if asks_for_call_reply(&line.text) => self.start_queue().rehearse(rehearsal),
+            None => self.numbers.rehearse(rehearsal),
         }
-        let commands = self.commands(&data);
-        if self.queue.get().is_none() && !asks_for_call_reply(&data) {
+    }
+
+    fn write_lines(&self, lines: Lines) -> Completion<usize> {
+        let (open, kind, data) = (self.open.for_reply(&lines), self.kind, &lines.text);
+        let commands = self.keep_numbers(&lines).and_then(|()| self.commands(&open, &lines));
+        if self.queue.get().is_none() && !asks_for_call_reply(data) {
             let render = |replies: Vec<Reply>| created_ids(&replies).iter().map(|id| format!("{id}\n")).collect();
-            return self.numbers.submit(&self.open, data.len(), commands, render);
+            return self.numbers.submit(&open, data.len(), commands, render);
         }
-        let queue = self.queue.get_or_init(|| ReplyQueue::new(&self.open, self.mode, ReadSize::OneLine, Bytes::new()));
-        let (open, kind) = (self.open.for_write(&data), self.kind);
-        let is_preview = asks_for_preview(&data);
-        queue.write(data.len(), async move {
+        let is_preview = asks_for_preview(data);
+        self.start_queue().write(data.len(), async move {
             let commands = open.record_error(commands)?;
             if is_preview {
                 let preview = Preview { is_recorded_call: has_fork(&commands), repeats_risks: true };
@@ -60,11 +82,31 @@ impl Handle for CloneHandle {
 
 impl CloneHandle {
     pub(super) fn new(open: OpenContext, kind: &'static KindTable, file: &'static CloneFile, mode: OpenMode) -> Self {
-        CloneHandle { open, kind, file, mode, numbers: ReplyBuffer::default(), queue: OnceLock::new() }
+        let (numbers, earlier_numbers) = (ReplyBuffer::default(), Mutex::default());
+        CloneHandle { open, kind, file, mode, numbers, earlier_numbers, queue: OnceLock::new() }
     }
 
-    fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
-        let mut lines = attrs::parse_lines(data)?;
+    fn start_queue(&self) -> &Arc<ReplyQueue> {
+        self.queue.get_or_init(|| ReplyQueue::new(&self.open, self.mode, ReadSize::OneLine, Bytes::new()))
+    }
+
+    /// Keeps the unread numbers if these lines continue a text, so that a read has those of all its lines.
+    fn keep_numbers(&self, lines: &Lines) -> Result<(), Refusal> {
+        let mut earlier = self.earlier_numbers.lock();
+        if lines.before == 0 || !self.mode.read {
+            earlier.clear();
+            return Ok(());
+        }
+        earlier.extend(self.numbers.take_unread());
+        if earlier.len() > UNREAD_BYTES_MAX {
+            return Err(Refusal::busy("this open file is busy: read the numbers of its objects first"));
+        }
+        Ok(())
+    }
+
+    fn commands(&self, open: &OpenContext, written: &Lines) -> Result<Vec<(usize, Command)>, Refusal> {
+        let data = &written.text;
+        let mut lines = attrs::parse_lines_after(written.before, data)?;
         // `asks_for_preview` misses a key with quotes inside it, and such a write would be committed.
         if take_preview(&mut lines)? && !asks_for_preview(data) {
             return Err(Refusal::invalid("invalid attribute: write preview=yes without quotes or escapes"));
@@ -80,7 +122,7 @@ impl CloneHandle {
             match remove_reply(&mut line.attrs).and_then(|()| (self.file.command)(&request, &line.attrs, self.mode)) {
                 Ok(command) => commands.push((line.number, command)),
                 Err(refusal) => {
-                    return Err(with_line_number(typography::explain(refusal, &line.attrs), line.number, count));
+                    return Err(open.with_line_number(typography::explain(refusal, &line.attrs), line.number, count));
                 }
             }
         }

@@ -1,11 +1,12 @@
-//! The ctl file: each write is parsed whole, and its commands are submitted as one entry.
+//! The ctl file: the lines of each write are parsed together, and their commands are submitted as one entry.
 
 use super::evicted::recall;
-use super::handles::{OpenContext, with_line_number};
+use super::handles::OpenContext;
 use super::text_files::TextHandle;
 use super::verbs::{self, DeferredCommand, LocalAction, ParsedLine, Verb, parse_verb};
+use super::warnings::rehearse;
 use blixard_engine_state::Command;
-use blixard_fs_tree::{Completion, Handle};
+use blixard_fs_tree::{Completion, Handle, Lines};
 use blixard_text::{Code, Refusal, attrs, typography};
 use bytes::Bytes;
 use std::future::ready;
@@ -30,14 +31,18 @@ impl CtlHandle {
     pub(super) fn new(text: TextHandle, verbs: &'static [Verb]) -> CtlHandle {
         CtlHandle { text, verbs }
     }
+
+    fn plan(&self, open: &OpenContext, lines: &Lines) -> Result<CtlPlan, Refusal> {
+        open.record_error(parse_verbs(lines).and_then(|lines| CtlPlan::new(open, self.verbs, &lines)))
+    }
 }
 
-pub(super) fn parse_verbs(data: &[u8]) -> Result<Vec<attrs::AttrLine>, Refusal> {
-    if data.starts_with(verbs::USAGE_HEADER.as_bytes()) {
+pub(super) fn parse_verbs(lines: &Lines) -> Result<Vec<attrs::AttrLine>, Refusal> {
+    if lines.text.starts_with(verbs::USAGE_HEADER.as_bytes()) {
         // Saving the file from an editor must not run every verb in the usage text.
         return Err(Refusal::invalid("invalid text: this is the file's usage text; write only the verb"));
     }
-    attrs::parse_lines(data)
+    attrs::parse_lines_after(lines.before, &lines.text)
 }
 
 impl CtlPlan {
@@ -48,7 +53,7 @@ impl CtlPlan {
         let mut plan = CtlPlan::default();
         for line in lines {
             let parsed = parse_verb(verbs, &request, &line.attrs).map_err(|refusal| {
-                with_line_number(typography::explain(refusal, &line.attrs), line.number, lines.len())
+                open.with_line_number(typography::explain(refusal, &line.attrs), line.number, lines.len())
             })?;
             match parsed {
                 ParsedLine::Command(command) => plan.commands.push((line.number, Box::pin(ready(Ok(command))))),
@@ -68,7 +73,7 @@ impl CtlPlan {
         self,
         open: &OpenContext,
     ) -> Result<(Vec<(usize, Command)>, Vec<LocalAction>), Refusal> {
-        let commands = open.record_error(build_commands(self.commands).await)?;
+        let commands = open.record_error(build_commands(open, self.commands).await)?;
         for extension in open.server.extensions() {
             open.record_error(extension.before_submit(&commands).await)?;
         }
@@ -80,7 +85,15 @@ impl CtlPlan {
         if self.has_deferred {
             return Err(Refusal::new(Code::Unsupported, "a preview of this verb is not supported; omit preview="));
         }
-        open.record_error(build_commands(self.commands).await)
+        open.record_error(build_commands(open, self.commands).await)
+    }
+
+    /// Fails if the commands would be refused. Those that cannot be built without an effect have only been parsed.
+    pub(super) async fn rehearse(self, open: &OpenContext) -> Result<(), Refusal> {
+        if self.has_deferred || self.commands.is_empty() {
+            return Ok(());
+        }
+        rehearse(open, self.into_commands(open).await?).await
     }
 }
 
@@ -90,14 +103,23 @@ impl Handle for CtlHandle {
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        let open = self.text.open.clone();
-        let plan = parse_verbs(&data).and_then(|lines| CtlPlan::new(&open, self.verbs, &lines));
-        let plan = match open.record_error(plan) {
+        self.write_lines(Lines::alone(data))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let open = self.text.open.for_rehearsal(&line);
+        let plan = self.plan(&open, &line);
+        Completion::Later(Box::pin(async move { plan?.rehearse(&open).await }))
+    }
+
+    fn write_lines(&self, lines: Lines) -> Completion<usize> {
+        let (open, length) = (self.text.open.for_lines(&lines), lines.text.len());
+        let plan = match self.plan(&open, &lines) {
             Ok(plan) => plan,
             Err(refusal) => return Completion::Now(Err(refusal)),
         };
         if plan.commands.is_empty() && plan.local_actions.is_empty() {
-            return Completion::Now(Ok(data.len()));
+            return Completion::Now(Ok(length));
         }
         Completion::Later(Box::pin(async move {
             let (commands, local_actions) = plan.prepare(&open).await?;
@@ -105,7 +127,7 @@ impl Handle for CtlHandle {
                 recall::submit(&open, commands).await?;
             }
             run_actions(&open, local_actions).await?;
-            Ok(data.len())
+            Ok(length)
         }))
     }
 }
@@ -118,11 +140,14 @@ pub(super) async fn run_actions(open: &OpenContext, actions: Vec<LocalAction>) -
 }
 
 /// Builds the commands of a write in order, or fails at the first that cannot be built.
-async fn build_commands(lines: Vec<(usize, DeferredCommand)>) -> Result<Vec<(usize, Command)>, Refusal> {
+async fn build_commands(
+    open: &OpenContext,
+    lines: Vec<(usize, DeferredCommand)>,
+) -> Result<Vec<(usize, Command)>, Refusal> {
     let line_count = lines.len();
     let mut commands = Vec::new();
     for (number, building) in lines {
-        let command = building.await.map_err(|refusal| with_line_number(refusal, number, line_count))?;
+        let command = building.await.map_err(|refusal| open.with_line_number(refusal, number, line_count))?;
         commands.push((number, command));
     }
     Ok(commands)

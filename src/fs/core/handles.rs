@@ -5,7 +5,7 @@ use super::table::RequestContext;
 use crate::access::confinement::with_vm_names;
 use blixard_api::call::asks_for_preview;
 use blixard_engine_state::{CallId, Command, Principal, Reply, State};
-use blixard_fs_tree::{Caller, Completion, Handle, QidPath, StreamRequest};
+use blixard_fs_tree::{Caller, Completion, Handle, Lines, QidPath, StreamRequest};
 use blixard_text::{Code, Refusal, message};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,6 +23,8 @@ pub(crate) struct OpenContext {
     pub(crate) member: u64,
     pub(crate) file: QidPath,
     pub(crate) records_errors: bool,
+    /// The lines that earlier writes of the same text have done.
+    pub(crate) lines_before: usize,
 }
 
 impl OpenContext {
@@ -34,13 +36,24 @@ impl OpenContext {
             member: request.member,
             file: request.file,
             records_errors: true,
+            lines_before: 0,
         }
     }
 
     /// The context for one write to a file with replies. The refusal of a preview is its answer, and stays out of
     /// `/err`, where the real write would then repeat it.
-    pub(super) fn for_write(&self, data: &[u8]) -> OpenContext {
-        OpenContext { records_errors: !asks_for_preview(data), ..self.clone() }
+    pub(super) fn for_reply(&self, lines: &Lines) -> OpenContext {
+        OpenContext { records_errors: !asks_for_preview(&lines.text), ..self.for_lines(lines) }
+    }
+
+    /// The context for one write to a file of lines.
+    pub(super) fn for_lines(&self, lines: &Lines) -> OpenContext {
+        OpenContext { lines_before: lines.before, ..self.clone() }
+    }
+
+    /// The context for [`Handle::rehearse`].
+    pub(crate) fn for_rehearsal(&self, line: &Lines) -> OpenContext {
+        OpenContext { records_errors: false, ..self.for_lines(line) }
     }
 
     pub(crate) fn request<'a>(&'a self, state: &'a Arc<State>) -> RequestContext<'a> {
@@ -60,10 +73,44 @@ impl OpenContext {
 
     /// Passes a result through, recording any error in the caller's `/err`.
     pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
+        let result = result.map_err(|refusal| self.with_lines_done(refusal));
         if !self.records_errors {
             return result.map_err(|refusal| with_vm_names(&self.server.state(), &self.caller, refusal));
         }
         result.map_err(|refusal| self.server.record_error_at(&self.caller, self.file, refusal))
+    }
+
+    /// Says how far a text has got, so that its writer can go on from there.
+    fn with_lines_done(&self, refusal: Refusal) -> Refusal {
+        let done = match self.lines_before {
+            0 => return refusal,
+            1 => "line 1 was done".to_owned(),
+            last => format!("lines 1 to {last} were done"),
+        };
+        let certainty = if refusal.code == Code::TimedOut { "at least" } else { "only" };
+        Refusal::new(refusal.code, message!(refusal.to_message(), "; {certainty} {done}"))
+    }
+
+    /// Adds the line of the refused command to an error, given the line numbers of all commands.
+    pub(super) fn name_refused_line(&self, refusal: Refusal, numbers: &[usize]) -> Refusal {
+        let number = match numbers {
+            [only] => Some(only),
+            _ => refusal.index.and_then(|index| numbers.get(index)),
+        };
+        match number {
+            Some(number) => self.with_line_number(refusal, *number, numbers.len()),
+            None => refusal,
+        }
+    }
+
+    /// Adds the line number to an error if the text has several lines, of which this write has `line_count`.
+    pub(super) fn with_line_number(&self, refusal: Refusal, number: usize, line_count: usize) -> Refusal {
+        let message = match (self.lines_before, line_count) {
+            (0, 1) => return refusal,
+            (0, _) => message!("line {number}: ", refusal.to_message(), "; nothing was done"),
+            _ => message!("line {number}: ", refusal.to_message()),
+        };
+        Refusal::new(refusal.code, message)
     }
 
     /// Records an error that no request returns, such as that of a close.
@@ -102,7 +149,7 @@ impl Handle for FixedText {
 pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     let outcome = open.server.engine().submit(open.principal(), commands).await;
-    open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))
+    open.record_error(outcome.map_err(|refusal| open.name_refused_line(refusal, &numbers)))
 }
 
 /// Like [`submit`], for a write whose outcome the cluster is to record.
@@ -113,26 +160,10 @@ pub(super) async fn submit_call(
     let (numbers, mut commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     commands.push(Command::Call);
     let outcome = open.server.engine().submit(open.principal(), commands).await;
-    let mut replies = open.record_error(outcome.map_err(|refusal| name_refused_line(refusal, &numbers)))?;
+    let mut replies = open.record_error(outcome.map_err(|refusal| open.name_refused_line(refusal, &numbers)))?;
     match replies.pop() {
         Some(Reply::Created(id)) => Ok((replies, CallId(id))),
         _ => open.record_error(Err(Refusal::timed_out("the write was committed, but its outcome is unknown"))),
-    }
-}
-
-/// Adds the line of the refused command to an error, given the line numbers of all commands.
-pub(super) fn name_refused_line(refusal: Refusal, numbers: &[usize]) -> Refusal {
-    match refusal.index.and_then(|index| numbers.get(index)) {
-        Some(number) => with_line_number(refusal, *number, numbers.len()),
-        None => refusal,
-    }
-}
-
-/// Adds the line number to an error if the write had several lines.
-pub(super) fn with_line_number(refusal: Refusal, number: usize, lines: usize) -> Refusal {
-    match lines {
-        1 => refusal,
-        _ => Refusal::new(refusal.code, message!("line {number}: ", refusal.to_message(), "; nothing was done")),
     }
 }
 

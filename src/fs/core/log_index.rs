@@ -12,7 +12,7 @@ use super::table::RequestContext;
 use crate::access::privacy::{Clearance, is_node};
 use blixard_engine::{AuditLines, AuditView, Engine};
 use blixard_engine_state::{AccessTarget, Permission};
-use blixard_fs_tree::{Completion, Handle, StreamRequest};
+use blixard_fs_tree::{Completion, Handle, Lines, StreamRequest};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -300,6 +300,10 @@ impl Handle for LogHandle {
 
     fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         self.stream.write(offset, data)
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        self.stream.rehearse(line)
     }
 }
 

@@ -17,6 +17,7 @@ pub(super) mod exclusive;
 pub(crate) mod facts;
 pub(super) mod handles;
 pub(crate) mod json;
+mod lines;
 pub(super) mod listing;
 pub(super) mod log_index;
 mod on_close;

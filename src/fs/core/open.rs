@@ -4,6 +4,7 @@ use super::call;
 use super::clone_file::CloneHandle;
 use super::command_files::CtlHandle;
 use super::handles::{OpenContext, not_open_for};
+use super::lines::{LineFile, Purpose};
 use super::permissions::{ReadGrant, check_open, check_write, recheck_write};
 use super::qid::QidParts;
 use super::replaceable;
@@ -15,7 +16,10 @@ use crate::access::open_quota::QuotaGuard;
 use crate::forward;
 use blixard_engine_state::{AccessTarget, Permission};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{ABORT_OFFSET, Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath, gone};
+use blixard_fs_tree::{
+    ABORT_OFFSET, BlockingKind, Caller, Completion, END_LINE_OFFSET, FileKind, Handle, OpenMode, OpenedFile, QidPath,
+    Writes, gone,
+};
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -34,7 +38,9 @@ pub(super) fn open(server: &Server, caller: &Caller, qid_path: QidPath, mode: Op
         .map_err(|refusal| server.record_error_at(caller, qid_path, refusal))?;
     let (handle, open, error_replay) = (opened.handle, OpenContext::of(&request), Arc::default());
     let grant = ReadGrant::new(&state, caller, file, qid_path);
-    let handle = Arc::new(GuardedHandle { handle, open, grant, qid_path, mode, _quota: quota, error_replay });
+    let takes_lines = opened.takes_lines;
+    let handle =
+        Arc::new(GuardedHandle { handle, open, grant, qid_path, mode, takes_lines, _quota: quota, error_replay });
     Ok(OpenedFile { handle, ..opened })
 }
 
@@ -66,7 +72,7 @@ fn open_unguarded(
     if let FileContent::NodeLocal(_) = file.content
         && let Some(handle) = forward::open_vm_file(request, file.name, mode, forward::READ_TIMEOUT)?
     {
-        return Ok(OpenedFile { handle, stream: true, commands: false });
+        return Ok(OpenedFile { handle, stream: true, takes_lines: false });
     }
     let text = || TextHandle::new(request, qid_path, file, quota.cloned());
     let handle: Arc<dyn Handle> = match &file.content {
@@ -89,15 +95,21 @@ fn open_unguarded(
     };
     // cp(1) seeks over the holes of a sparse file.
     let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));
-    let commands = matches!(
-        file.content,
-        FileContent::New(_)
-            | FileContent::Ctl(_)
-            | FileContent::LiveCtl(..)
-            | FileContent::Call(_)
-            | FileContent::Replaceable(_)
-    );
-    Ok(OpenedFile { handle, stream, commands })
+    let takes_lines = mode.write && file.behaviour.writes.takes_lines();
+    if mode.write && file.behaviour.writes == Writes::Lines {
+        let handle = Arc::new(LineFile::new(handle, OpenContext::of(request), purpose_of(file, mode)));
+        return Ok(OpenedFile { handle, stream, takes_lines });
+    }
+    Ok(OpenedFile { handle, stream, takes_lines })
+}
+
+fn purpose_of(file: &FileDef, mode: OpenMode) -> Purpose {
+    match file.content {
+        FileContent::New(_) if mode.read => Purpose::Creation,
+        FileContent::New(_) => Purpose::BulkCreation,
+        _ if file.behaviour.blocking == Some(BlockingKind::Reply) => Purpose::Calls,
+        _ => Purpose::Requests,
+    }
 }
 
 /// Charges an open to the user's quota. Admins are exempt.
@@ -116,6 +128,7 @@ struct GuardedHandle {
     grant: ReadGrant,
     qid_path: QidPath,
     mode: OpenMode,
+    takes_lines: bool,
     /// Holds a slot of the user's open file quota until the close.
     _quota: Option<Arc<QuotaGuard>>,
     error_replay: Arc<ErrorReplay>,
@@ -161,6 +174,10 @@ impl Handle for GuardedHandle {
         if offset == ABORT_OFFSET && data.is_empty() {
             self.abort_upload();
             return Completion::Now(Ok(0));
+        }
+        // A close must succeed after a line has deleted the file, so only an unfinished line is checked again.
+        if offset == END_LINE_OFFSET && data.is_empty() {
+            return if self.takes_lines { self.handle.write(offset, data) } else { Completion::Now(Ok(0)) };
         }
         if let Err(refusal) = recheck_write(&self.open.server, &self.open.caller, self.qid_path) {
             self.handle.abort_upload();

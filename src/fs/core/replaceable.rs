@@ -1,15 +1,19 @@
 //! Text files that are replaced as a whole or appended to, and the offsets at which they can be written.
 //!
-//! Editors and stdio write a long text in chunks that are multiples of 4 KiB. A chunk that ends inside a line is held
-//! until the rest arrives. One that ends with a line may be the whole text, so it is committed, and rolled back if a
-//! later chunk is rejected. Either way, a text with an error leaves the file as it was.
+//! The writes of one open are one text. A write that ends within a line is held until the rest arrives, or until a
+//! read, an fsync or the close. One that ends with a line may be the whole text, so it is committed, and rolled back if
+//! a later one is rejected. Either way, a text with an error leaves the file as it was.
 
 use super::commit::{self, EmptyWrite, End, Progress, Sink, WriteError};
 use super::handles::OpenContext;
+use super::lines::{as_whole_line, is_start_of_long_line};
 use super::table::ReplaceableFile;
 use super::text_files::TextHandle;
 use super::truncations::{Holes, TruncationWatch};
-use blixard_fs_tree::{Handle, OpenMode, ends_mid_line, may_continue};
+use super::warnings::rehearse;
+use blixard_api::document::CONFIRM_OFFSET;
+use blixard_fs_tree::{Completion, END_LINE_OFFSET, Handle, OpenMode};
+use blixard_text::lines::is_terminated;
 use blixard_text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -53,8 +57,10 @@ struct TextSink {
     open: OpenContext,
     definition: &'static ReplaceableFile,
     position: WritePosition,
-    /// The text in progress, if the last write may have been one chunk of it.
+    /// The text in progress.
     draft: Option<Draft>,
+    /// The first write, if it was refused, and why. Only this may be written again.
+    refused: Option<(Bytes, Refusal)>,
     /// Present in a file that is open for writing, until its first write.
     unwritten: Option<Unwritten>,
 }
@@ -65,16 +71,26 @@ struct Unwritten {
 }
 
 /// A text that arrives in one or more writes.
+#[derive(Default)]
 struct Draft {
     append: bool,
-    /// For a replacement, all chunks so far. For an append, those that are not committed yet.
+    /// All writes so far.
     bytes: Vec<u8>,
-    /// The last chunk ended inside a line, and is not committed.
-    is_held: bool,
+    /// The length of the decoded text that an append has committed.
+    appended: usize,
+    /// A write has ended a line and begun another, so the writer cuts its text at the ends of a buffer.
+    is_buffered: bool,
     /// The file's text before the first chunk.
     original: String,
     /// The file's text after the last committed chunk.
     committed: Option<String>,
+}
+
+impl Draft {
+    /// Whether the last write has ended within a line, and is not committed.
+    fn is_held(&self) -> bool {
+        !is_terminated(&self.bytes)
+    }
 }
 
 pub(super) fn open(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> Arc<dyn Handle> {
@@ -83,34 +99,74 @@ pub(super) fn open(text: TextHandle, definition: &'static ReplaceableFile, mode:
         has_truncate_flag: mode.truncate,
         truncations: open.server.truncations().watch(&open.caller, open.file, Holes::Allowed),
     });
-    let sink = TextSink { open, definition, position: WritePosition::new(mode), draft: None, unwritten };
-    commit::open(text.open.clone(), sink, move |offset, count| text.read(offset, count))
+    let sink = TextSink { open, definition, position: WritePosition::new(mode), draft: None, refused: None, unwritten };
+    let writer = commit::open(text.open.clone(), sink, commit::write_only);
+    Arc::new(ReplaceableHandle { text: Arc::new(text), writer, is_writable: mode.write })
+}
+
+struct ReplaceableHandle {
+    text: Arc<TextHandle>,
+    writer: Arc<dyn Handle>,
+    is_writable: bool,
+}
+
+impl Handle for ReplaceableHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        if !self.is_writable {
+            return self.text.read(offset, count);
+        }
+        let (text, ending) = (self.text.clone(), self.writer.write(END_LINE_OFFSET, Bytes::new()));
+        Completion::Later(Box::pin(async move {
+            ending.resolve().await?;
+            text.read(offset, count).resolve().await
+        }))
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        self.writer.write(offset, data)
+    }
+
+    fn abort_upload(&self) {
+        self.writer.abort_upload();
+    }
 }
 
 impl Sink for TextSink {
     const EMPTY_WRITE: EmptyWrite = EmptyWrite::Passed;
 
     async fn write(&mut self, offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        if data.is_empty() && offset == END_LINE_OFFSET {
+            return self.end_line().await.map(|()| Progress::Accepted).map_err(WriteError::Resumable);
+        }
+        if data.is_empty() && offset == CONFIRM_OFFSET {
+            let Some(draft) = self.draft.as_ref().filter(|draft| draft.is_held()) else {
+                return Ok(Progress::Accepted);
+            };
+            return self.rehearse(draft).await.map(|()| Progress::Accepted).map_err(WriteError::Resumable);
+        }
+        // The remaining pieces of a refused text must not pass for a text of their own.
+        if let Some((_, refusal)) = self.refused.take().filter(|(first, _)| *first != data) {
+            return Err(WriteError::Fatal(refusal));
+        }
         self.unwritten = None;
         let original = self.stored();
         let append = self.position.appends(offset, original.len()).map_err(WriteError::Resumable)?;
         let is_first = self.draft.is_none();
-        let mut draft =
-            self.draft.take().unwrap_or(Draft { append, bytes: Vec::new(), is_held: false, original, committed: None });
+        let mut draft = self.draft.take().unwrap_or(Draft { append, original, ..Draft::default() });
         let added = self.add(&mut draft, &data).await;
         // A write that timed out may have taken effect, so the next one must not replace it.
         if added.as_ref().err().is_none_or(|refusal| refusal.code == Code::TimedOut) {
             self.position.advance(offset, data.len());
         }
         let Err(refusal) = added else {
-            self.draft = may_continue(&data).then_some(draft);
+            self.draft = Some(draft);
             return Ok(Progress::Accepted);
         };
-        if is_first && (!may_continue(&data) || refusal.code == Code::Again) {
+        if is_first {
+            self.refused = Some((data, refusal.clone()));
             return Err(WriteError::Resumable(refusal));
         }
         self.roll_back(draft).await;
-        // The remaining chunks must not pass for a text of their own.
         Err(WriteError::Fatal(refusal))
     }
 
@@ -120,12 +176,14 @@ impl Sink for TextSink {
 
     fn close(&mut self, end: End) -> Result<(), Refusal> {
         let Some(draft) = self.draft.take() else { return self.check_not_emptied() };
-        if end == End::Aborted && draft.committed == Some(self.stored()) {
+        let is_cut_short = draft.is_held() || (end == End::Aborted && draft.is_buffered);
+        if !is_cut_short {
+            return Ok(());
+        }
+        if draft.committed == Some(self.stored()) {
             self.open.server.submit_on_close(self.open.principal(), (self.definition.command)(draft.original, false));
         }
-        let message = "invalid text: it stops in the middle of a line at a multiple of 4 KiB, so it looks incomplete \
-                       and was not saved; end it with a newline";
-        if draft.is_held { Err(Refusal::invalid(message)) } else { Ok(()) }
+        Err(commit::not_saved("text"))
     }
 }
 
@@ -153,15 +211,46 @@ impl TextSink {
             let message = format!("the text is too long: the limit is {} bytes", attrs::TEXT_BYTES_MAX);
             return Err(Refusal::new(Code::TooLong, message));
         }
-        draft.is_held = ends_mid_line(data);
-        if draft.is_held {
+        if !draft.is_held() {
+            return self.commit_draft(draft).await;
+        }
+        draft.is_buffered |= data.contains(&b'\n');
+        if draft.is_buffered || is_start_of_long_line(&draft.bytes, data.len()) {
             return Ok(());
         }
-        let text = (self.definition.normalize)(&blixard_text::decode(&draft.bytes)?)?;
+        // Shells ignore errors at close.
+        self.rehearse(draft).await.map_err(as_whole_line)
+    }
+
+    /// Ends the text. Later writes append to it.
+    async fn end_line(&mut self) -> Result<(), Refusal> {
+        self.refused = None;
+        let Some(mut draft) = self.draft.take().filter(Draft::is_held) else { return Ok(()) };
+        let committed = self.commit_draft(&mut draft).await;
+        if committed.is_err() {
+            self.roll_back(draft).await;
+        }
+        committed
+    }
+
+    /// The text that a commit would submit, and the length of the whole decoded text.
+    fn uncommitted(&self, draft: &Draft) -> Result<(String, usize), Refusal> {
+        let text = blixard_text::decode(&draft.bytes)?;
+        let normalized = (self.definition.normalize)(text.get(draft.appended..).unwrap_or_default())?;
+        Ok((normalized, text.len()))
+    }
+
+    async fn rehearse(&self, draft: &Draft) -> Result<(), Refusal> {
+        let command = (self.definition.command)(self.uncommitted(draft)?.0, draft.append);
+        rehearse(&OpenContext { records_errors: false, ..self.open.clone() }, vec![(1, command)]).await
+    }
+
+    async fn commit_draft(&self, draft: &mut Draft) -> Result<(), Refusal> {
+        let (text, length) = self.uncommitted(draft)?;
         self.submit(text, draft.append).await?;
         draft.committed = Some(self.stored());
         if draft.append {
-            draft.bytes.clear();
+            draft.appended = length;
         }
         Ok(())
     }

@@ -65,9 +65,23 @@ impl ReplyBuffer {
         self.0.state.lock()
     }
 
-    pub(crate) fn set(&self, text: String) {
+    pub(crate) fn set(&self, text: impl Into<Bytes>) {
         let mut state = self.state();
-        (state.text, state.offset) = (Some(Bytes::from(text)), 0);
+        (state.text, state.offset) = (Some(text.into()), 0);
+    }
+
+    /// Removes the unread part of the reply.
+    pub(crate) fn take_unread(&self) -> Bytes {
+        self.state().take(usize::MAX).unwrap_or_default()
+    }
+
+    /// Runs the rehearsal of an unfinished line. After its refusal there is nothing to read, as after any other.
+    pub(crate) fn rehearse<T>(
+        &self,
+        rehearsal: impl Future<Output = Result<T, Refusal>> + Send + 'static,
+    ) -> Completion<()> {
+        let buffer = self.clone();
+        Completion::Later(Box::pin(async move { rehearsal.await.map(drop).inspect_err(|_| buffer.set(String::new())) }))
     }
 
     /// Reads the reply, or the usage text before the first write. The write's own timeout bounds the wait.

@@ -95,6 +95,19 @@ impl ReplyQueue {
         Completion::Later(Box::pin(async move { in_flight.run(submit).await.map(|()| size) }))
     }
 
+    /// Runs the rehearsal of an unfinished line. Only its refusal is a reply.
+    pub(super) fn rehearse(
+        self: &Arc<Self>,
+        rehearsal: impl Future<Output = Result<(), Refusal>> + Send + 'static,
+    ) -> Completion<()> {
+        let queue = self.clone();
+        Completion::Later(Box::pin(async move {
+            let Err(refusal) = rehearsal.await else { return Ok(()) };
+            InFlightWrite::new(queue).result = Some(Err(refusal.clone()));
+            Err(refusal)
+        }))
+    }
+
     fn check_room(&self) -> Result<(), Refusal> {
         if self.replies.lock().accepted.len() >= UNREAD_MAX {
             return Err(Refusal::busy(format!("this open file is busy: read its {UNREAD_MAX} outcomes first")));

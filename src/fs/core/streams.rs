@@ -12,7 +12,7 @@ use blixard_engine::Engine;
 use blixard_engine::condition::is_write_blocked;
 use blixard_engine_state::volume::is_finishing_resume;
 use blixard_engine_state::{ActualState, DesiredState, HealthState, State, Vm, VmId};
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -222,6 +222,10 @@ impl Handle for StreamHandle {
         };
         self.0.resume_from(from);
         Completion::Now(Ok(data.len()))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        Completion::Now(parse_from(&line.text).map(drop))
     }
 }
 

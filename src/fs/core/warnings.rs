@@ -1,7 +1,7 @@
 //! The warnings in the reply to a write, and the preview of a write. The rules are in `blixard_risks`.
 
 use super::evicted::recall;
-use super::handles::{OpenContext, name_refused_line};
+use super::handles::OpenContext;
 use blixard_api::call::{Line, PREVIEW_ATTRIBUTE};
 use blixard_engine_state::call::Note;
 use blixard_engine_state::{CallId, Command, Reply, State};
@@ -87,7 +87,7 @@ impl Preview {
         // A write may have thousands of lines.
         let rehearsed =
             blocking::run(move || self.rehearse(&writer, &before, commands)).await.map_err(Refusal::fault)?;
-        open.record_error(rehearsed.map_err(|refusal| name_refused_line(refusal, &numbers)))
+        open.record_error(rehearsed.map_err(|refusal| open.name_refused_line(refusal, &numbers)))
     }
 
     fn rehearse(self, open: &OpenContext, before: &State, mut commands: Vec<Command>) -> Result<Vec<Line>, Refusal> {
@@ -111,6 +111,13 @@ impl Preview {
         lines.extend(stored.into_iter().map(Line::Warning));
         Ok(lines)
     }
+}
+
+/// Fails if the cluster would refuse these commands now. It commits nothing.
+pub(crate) async fn rehearse(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<(), Refusal> {
+    // The leader would decide by the newest state, and nothing could be committed without a quorum.
+    open.record_error(open.server.engine().sync().await)?;
+    Preview::default().run(open, lines).await.map(drop)
 }
 
 /// What the call has recorded so far about its work.

@@ -25,7 +25,7 @@ use crate::core::handles::OpenContext;
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine_state::Node;
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use request::Request;
@@ -108,5 +108,13 @@ impl Handle for DumpHandle {
 
     fn is_confidential(&self) -> bool {
         true
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        Completion::Now(Request::parse(&line.text).map(drop))
+    }
+
+    fn takes_data(&self) -> bool {
+        self.supplier.get().is_some()
     }
 }

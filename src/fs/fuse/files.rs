@@ -1,6 +1,5 @@
 //! Open files, and their table, keyed by the FUSE file handle that the kernel passes with each read and write.
 
-use super::chunked_text::ChunkedText;
 use super::document::Document;
 use super::mountable::BLOCK_BYTES;
 use super::poll::PollableFile;
@@ -22,8 +21,6 @@ pub(super) enum OpenFile {
     Stream(Arc<dyn Handle>),
     BlockingStream(Arc<PollableFile>),
     /// Its close can fail.
-    ChunkedText(Arc<ChunkedText>),
-    /// Its close can fail.
     Document(Arc<Document>),
 }
 
@@ -33,7 +30,6 @@ impl OpenFile {
             OpenFile::Finite(handle) => handle.read(offset, size as usize),
             OpenFile::Stream(handle) => handle.read(offset, stream_read_count(size)),
             OpenFile::BlockingStream(file) => file.read(offset, stream_read_count(size), nonblock),
-            OpenFile::ChunkedText(text) => text.handle.read(offset, size as usize),
             OpenFile::Document(document) => document.handle.read(offset, size as usize),
         }
     }
@@ -42,7 +38,6 @@ impl OpenFile {
         match self {
             OpenFile::Finite(handle) | OpenFile::Stream(handle) => handle.write(offset, data),
             OpenFile::BlockingStream(file) => file.write(offset, data),
-            OpenFile::ChunkedText(text) => text.write(offset, data),
             OpenFile::Document(document) => document.write(offset, data),
         }
     }

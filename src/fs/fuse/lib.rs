@@ -8,7 +8,6 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod blocked;
-mod chunked_text;
 mod document;
 mod files;
 mod lazy_zeros;
@@ -52,9 +51,8 @@ use tokio_util::sync::CancellationToken;
 
 static SESSION: TaskKind = TaskKind::new("fuse");
 
-/// The largest write that the kernel delivers unsplit: one page more than the tree accepts. Whatever the alignment of
-/// the caller's buffer, this many pages hold any acceptable write whole, and hold at least one byte too many of an
-/// oversized write, which is then rejected as a whole.
+/// The largest write that the kernel delivers unsplit: one page more than a transaction. Whatever the alignment of the
+/// caller's buffer, this many pages hold such a write whole.
 pub const WRITE_BYTES_MAX: u32 = 64 * 1024 + PAGE_BYTES;
 /// Request threads. More than the cores, because one may be busy rendering a long list.
 const THREADS: usize = 4;

@@ -1,6 +1,5 @@
 //! Decides how a file is opened and presented to the kernel: whether its reads block, and whether it can seek.
 
-use super::chunked_text::ChunkedText;
 use super::document::Document;
 use super::files::OpenFile;
 use super::mountable::Mountable;
@@ -57,9 +56,9 @@ impl OpenPlan {
         OpenPlan { mode, reader: Reader { uid, pid, inode }, blocking, sizing, program, writes }
     }
 
-    /// Whether the tree must be told if the writer is killed.
-    pub(super) fn watches_writer(&self) -> bool {
-        self.writes.is_some_and(Writes::acts_at_close)
+    /// `Some` if the tree must be told of the file's close, or that its writer was killed.
+    pub(super) fn watched_writes(&self) -> Option<Writes> {
+        self.writes.filter(|writes| writes.acts_at_close() || writes.takes_lines())
     }
 
     /// Opens the file in the tree. The output of a job that has ended does not block, so it becomes an ordinary file.
@@ -97,16 +96,12 @@ impl OpenPlan {
 
     pub(super) fn finish(self, opened: OpenedFile, samples: &Samples, runtime: Runtime) -> KernelFile {
         let OpenedFile { handle, stream, .. } = opened;
-        if self.writes == Some(Writes::ChunkedText) {
-            let file = OpenFile::ChunkedText(Arc::new(ChunkedText::new(handle)));
-            return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
-        }
         if self.writes.is_some_and(Writes::takes_document) {
             let file = OpenFile::Document(Arc::new(Document::new(handle)));
             return KernelFile { file, flags: FopenFlags::FOPEN_DIRECT_IO, measured: None };
         }
         let mut flags = FopenFlags::FOPEN_DIRECT_IO;
-        flags.set(FopenFlags::FOPEN_NOFLUSH, !self.watches_writer());
+        flags.set(FopenFlags::FOPEN_NOFLUSH, self.watched_writes().is_none());
         // An upload checks its offsets, and cp(1) seeks over holes. With FOPEN_STREAM, each write(2) would start at
         // offset 0, and the pieces into which the kernel splits it would count from there.
         if !stream || self.writes == Some(Writes::Upload) {

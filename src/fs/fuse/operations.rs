@@ -15,8 +15,8 @@ use super::sizes::{self, MeasuredStreams};
 use super::spawn::contain;
 use super::tar_times::TarTimes;
 use super::truncation::UnwrittenFiles;
-use super::writers::Writers;
-use blixard_fs_tree::{ABORT_OFFSET, Completion, CreateKind};
+use super::writers::{Closer, Writers};
+use blixard_fs_tree::{Completion, CreateKind};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use fuser::{
@@ -105,15 +105,18 @@ impl FuseFrontend {
         self.responder.respond(request, RequestKind::Other, refused, reply, |_, never| match never {});
     }
 
-    /// Fails if the tree has accepted a write to this file but not saved it.
-    fn confirm_saved(&self, request: &Request, fh: FileHandle, reply: ReplyEmpty) {
-        match self.files.get(fh.0) {
-            Some(OpenFile::ChunkedText(text)) if text.is_incomplete() => reply.error(Errno::EMSGSIZE),
-            Some(OpenFile::Document(document)) => contain(|| {
-                self.responder.respond(request, RequestKind::Other, document.confirm(), reply, |reply, _| reply.ok());
-            }),
-            _ => reply.ok(),
-        }
+    /// Answers a flush, an fsync or a release when `act` has told the tree of it.
+    fn tell_tree(
+        &self,
+        request: &Request,
+        fh: FileHandle,
+        reply: ReplyEmpty,
+        act: impl FnOnce(OpenFile) -> Completion<usize>,
+    ) {
+        contain(|| {
+            let told = self.files.get(fh.0).map_or(Completion::Now(Ok(0)), act);
+            self.responder.respond(request, RequestKind::Other, told, reply, |reply, _| reply.ok());
+        });
     }
 
     fn truncate(
@@ -306,7 +309,7 @@ impl Filesystem for FuseFrontend {
         contain(|| {
             let uid = uid(request);
             let plan = OpenPlan::new(&*self.mounted, uid, request.pid(), inode.0, flags);
-            let writers = plan.watches_writer().then(|| self.writers.clone());
+            let (writers, watched_writes) = (self.writers.clone(), plan.watched_writes());
             let pid = request.pid();
             let opened = plan.open(&*self.mounted);
             let (samples, cache, unwritten) = (self.samples.clone(), self.cache.clone(), self.unwritten.clone());
@@ -326,8 +329,8 @@ impl Filesystem for FuseFrontend {
                 if let Some(measured) = measured {
                     streams.insert(inode.0, fh, measured);
                 }
-                if let Some(writers) = writers {
-                    writers.insert(fh, pid);
+                if let Some(writes) = watched_writes {
+                    writers.insert(fh, opener, writes);
                 }
                 cache.raise_size(inode.0, move || reply.opened(FileHandle(fh), flags));
             });
@@ -387,7 +390,7 @@ impl Filesystem for FuseFrontend {
             let Some(file) = self.files.get(fh.0) else { return reply.error(Errno::EBADF) };
             let mode = open_mode(flags);
             let kind = if mode.nonblock { RequestKind::NonblockingWrite } else { RequestKind::Other };
-            self.writers.record_write(fh.0, owner);
+            self.writers.record_write(fh.0, owner, data);
             self.unwritten.remove(inode.0, fh.0);
             let cache = self.cache.clone();
             let offset = cache.before_write(OpenId { inode: inode.0, fh: fh.0 }, offset, data.len() as u64, mode);
@@ -440,22 +443,17 @@ impl Filesystem for FuseFrontend {
 
     /// Files that have nothing to report at close are opened with FOPEN_NOFLUSH, which Linux honours from 5.16 on.
     fn flush(&self, request: &Request, _: INodeNo, fh: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        match self.files.get(fh.0).filter(|_| self.writers.is_killed(fh.0, request.pid(), owner)) {
-            Some(file) => contain(|| {
-                let aborted = file.write(ABORT_OFFSET, Bytes::new());
-                self.responder.respond(request, RequestKind::Other, aborted, reply, |reply, _| reply.ok());
-            }),
-            None => self.confirm_saved(request, fh, reply),
-        }
+        let closer = Closer { pid: request.pid(), owner };
+        self.tell_tree(request, fh, reply, |file| self.writers.flush(fh.0, file, closer));
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.confirm_saved(request, fh, reply);
+        self.tell_tree(request, fh, reply, |file| self.writers.fsync(fh.0, &file));
     }
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         fh: FileHandle,
         _: OpenFlags,
@@ -463,13 +461,12 @@ impl Filesystem for FuseFrontend {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        contain(|| {
+        self.tell_tree(request, fh, reply, |file| {
             self.measured.remove(inode.0, fh.0);
-            self.writers.remove(fh.0);
             self.unwritten.remove(inode.0, fh.0);
             self.cache.close(OpenId { inode: inode.0, fh: fh.0 });
             self.files.close(fh.0);
-            reply.ok();
+            self.writers.release(fh.0, file)
         });
     }
 

@@ -9,7 +9,8 @@
 
 use super::mountable::BLOCK_BYTES;
 use super::spawn::spawn_eagerly;
-use blixard_fs_tree::{BlockingKind, Completion, Handle};
+use blixard_fs_tree::{BlockingKind, Completion, END_LINE_OFFSET, Handle};
+use blixard_text::lines::LineBuffer;
 use blixard_text::{Code, Refusal};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
@@ -53,6 +54,8 @@ struct State {
     awaits_write: bool,
     /// The last fetch started during `awaits_write`. An earlier one has the reply to an accepted write.
     is_fetch_disposable: bool,
+    /// A copy of the line that the tree holds back. A read would end it, so no poll reads ahead while there is one.
+    written: LineBuffer,
 }
 
 enum Phase {
@@ -72,6 +75,7 @@ impl PollableFile {
             seeks_in_progress: 0,
             awaits_write: kind == BlockingKind::Reply,
             is_fetch_disposable: false,
+            written: LineBuffer::default(),
         });
         let (changed, closed) = (Notify::new(), CancellationToken::new());
         PollableFile(Arc::new(ReadAhead { handle, kind, runtime, state, changed, closed }))
@@ -79,10 +83,12 @@ impl PollableFile {
 
     /// Whether a read would return at once. `poller` is notified whenever that may have changed.
     pub(super) fn poll_readable(&self, poller: PollNotifier) -> bool {
-        self.0.state().poller = Some(poller);
-        if self.0.state().awaits_write {
+        let mut state = self.0.state();
+        state.poller = Some(poller);
+        if state.awaits_write || state.written.unfinished().is_some() {
             return true;
         }
+        drop(state);
         self.0.fetch_if_idle();
         let state = self.0.state();
         matches!(state.phase, Phase::Ready(_)) && state.seeks_in_progress == 0
@@ -90,6 +96,7 @@ impl PollableFile {
 
     /// With `nonblock`, a file that has been polled fails with EAGAIN instead of blocking, as event loops expect.
     pub(super) fn read(&self, offset: u64, count: usize, nonblock: bool) -> Completion<Bytes> {
+        self.0.end_line();
         let mut state = self.0.state();
         state.read_bytes = count.max(1);
         if state.poller.is_none() {
@@ -122,13 +129,13 @@ impl PollableFile {
     }
 
     pub(super) fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
-        if self.0.kind == BlockingKind::Pipe {
+        if self.0.kind == BlockingKind::Pipe || (data.is_empty() && offset != END_LINE_OFFSET) {
             return self.0.handle.write(offset, data);
         }
         let seek = SeekInProgress::new(self.0.clone());
         match self.0.handle.write(offset, data.clone()) {
-            Completion::Now(written) => Completion::Now(seek.finish(data, written)),
-            Completion::Later(writing) => Completion::Later(Box::pin(async move { seek.finish(data, writing.await) })),
+            Completion::Now(written) => Completion::Now(seek.finish(&data, written)),
+            Completion::Later(writing) => Completion::Later(Box::pin(async move { seek.finish(&data, writing.await) })),
         }
     }
 }
@@ -166,6 +173,21 @@ impl ReadAhead {
         let state = self.state();
         if matches!(state.phase, Phase::Idle) && state.direct_reads == 0 && state.seeks_in_progress == 0 {
             self.start_fetch(state);
+        }
+    }
+
+    fn end_line(self: &Arc<Self>) {
+        let unfinished = std::mem::take(&mut self.state().written).unfinished();
+        if let Some(line) = unfinished {
+            self.lines_written(line.into());
+        }
+    }
+
+    fn lines_written(self: &Arc<Self>, lines: Bytes) {
+        if self.kind == BlockingKind::Reply {
+            self.expect_reply(false);
+        } else {
+            self.cursor_moved(lines);
         }
     }
 
@@ -225,6 +247,8 @@ impl ReadAhead {
     async fn seek_and_read(&self, count: usize) -> Result<Bytes, Refusal> {
         let seek = self.state().seek.take();
         if let Some(write) = seek {
+            // The tree may still hold the line that is to be repeated.
+            self.handle.write(END_LINE_OFFSET, Bytes::new()).resolve().await?;
             self.handle.write(0, write).resolve().await?;
         }
         self.handle.read(0, count).resolve().await
@@ -274,12 +298,22 @@ impl SeekInProgress {
         SeekInProgress(file)
     }
 
-    fn finish(self, data: Bytes, written: Result<usize, Refusal>) -> Result<usize, Refusal> {
-        if self.0.kind == BlockingKind::Reply {
-            self.0.expect_reply(written.is_err());
-            return written;
+    /// Empty data is the end of a line.
+    fn finish(self, data: &[u8], written: Result<usize, Refusal>) -> Result<usize, Refusal> {
+        if written.is_err() {
+            self.0.state().written = LineBuffer::default();
+            if self.0.kind == BlockingKind::Reply {
+                self.0.expect_reply(true);
+            }
+        } else if data.is_empty() {
+            self.0.end_line();
+        } else {
+            let last_batch = self.0.state().written.push(data).pop();
+            if let Some(batch) = last_batch {
+                self.0.lines_written(batch.text.into());
+            }
         }
-        written.inspect(|_| self.0.cursor_moved(data))
+        written
     }
 }
 

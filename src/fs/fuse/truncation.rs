@@ -42,7 +42,7 @@ impl UnwrittenFiles {
         match mounted.behaviour(uid, inode).writes {
             Writes::OpenEndedDocument => {}
             // The tree reports a truncation that no write follows.
-            Writes::ChunkedText => return None,
+            Writes::Text => return None,
             _ => return Some(Completion::Now(Ok(()))),
         }
         let files = files.clone();

@@ -15,6 +15,7 @@ use super::core::table::FileContent::{Stream, Text};
 use super::core::table::{FileDef, KindTable};
 use blixard_engine::storage::archive;
 use blixard_engine_state::{ObjectKind, Permission};
+use blixard_fs_tree::Behaviour;
 use render::Format;
 
 #[rustfmt::skip]
@@ -23,13 +24,13 @@ static FILES: &[FileDef] = &[
         "the tables and columns that a query can read"),
     row::file(2, Format::Columns.file_name(),
         Stream(|request, mode| query::open(request, mode, Format::Columns), Some(Permission::Read)), Readers::USERS,
-        "write a SELECT statement, then read its rows from the same open"),
+        "write a SELECT statement, then read its rows from the same open").behaves_as(Behaviour::REQUEST),
     row::file(3, Format::Csv.file_name(),
         Stream(|request, mode| query::open(request, mode, Format::Csv), Some(Permission::Read)), Readers::USERS,
-        "like query, with the rows as CSV"),
+        "like query, with the rows as CSV").behaves_as(Behaviour::REQUEST),
     row::file(4, Format::Json.file_name(),
         Stream(|request, mode| query::open(request, mode, Format::Json), Some(Permission::Read)), Readers::USERS,
-        "like query, with the rows as a JSON array"),
+        "like query, with the rows as a JSON array").behaves_as(Behaviour::REQUEST),
 ];
 
 /// Most rows come from jobs.

@@ -94,9 +94,8 @@ async fn open_and_write(access: &Access, path: &str, mut data: Vec<u8>, nonblock
     }
     let mode = OpenMode { read: has_reply, write: true, truncate: true, append: false, nonblock };
     let opened = tree.open(caller, file.qid_path, mode)?;
-    // Without the newline, a text of some lengths would be taken for the first part of a longer one.
-    if opened.commands && data.last().is_some_and(|last| *last != b'\n') {
-        data.push(b'\n');
+    if opened.takes_lines {
+        data = blixard_text::lines::terminated(data);
     }
     access.session().record_received(data.len());
     let length = opened.handle.write(0, data.into()).resolve().await?;

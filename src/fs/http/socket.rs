@@ -130,7 +130,7 @@ impl Relay {
                 return within(self.limits.socket_timeout, "the client", sender.send(reply)).await?.map_err(broken);
             }
         };
-        let lines = [&data[..], b"\n"].concat();
+        let lines = blixard_text::lines::terminated(data.into());
         let _repeated_in_the_reply = within(WRITE_TIMEOUT, "the file", handle.write(0, lines.into()).resolve()).await?;
         tokio::select! {
             sent = self.send_output(handle, sender) => sent,

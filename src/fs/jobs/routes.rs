@@ -4,7 +4,7 @@ use super::explain::ExplainCache;
 use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Refusal, attrs, typography, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -74,5 +74,9 @@ impl Handle for ExplainHandle {
             self.reply.set(text);
             data.len()
         }))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        self.reply.rehearse(std::future::ready(self.explain(&line.text)))
     }
 }

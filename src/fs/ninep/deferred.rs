@@ -43,7 +43,7 @@ impl NinepSession {
         self.check_can_defer(RequestKind::Stat)?;
         let work: RequestFuture = Box::pin(async move {
             let stat = stat.await?;
-            Ok(RequestResult::Stat(Box::new(move |responder: &mut Responder<'_>| send(&stat, responder))))
+            Ok(RequestResult::Reply(Box::new(move |responder: &mut Responder<'_>| send(&stat, responder))))
         });
         self.defer(tag, RequestKind::Stat, None, work)
     }
@@ -97,7 +97,7 @@ impl NinepSession {
             (RequestResult::Wrote(count), _) => responder.send_write(count),
             (RequestResult::Removed, RequestKind::Unlinkat) => responder.send(&Reply::Unlinkat {}),
             (RequestResult::Removed, _) => responder.send(&Reply::Remove {}),
-            (RequestResult::Stat(send), _) => send(responder),
+            (RequestResult::Reply(send), _) => send(responder),
         }
     }
 }

@@ -39,8 +39,8 @@ pub(super) enum OpenFid {
     File {
         handle: Arc<dyn Handle>,
         mode: OpenMode,
-        /// Writes are commands, so a write that the client split must be rejected.
-        commands: bool,
+        /// A Tfsync or a Tclunk ends its unfinished line.
+        takes_lines: bool,
     },
 }
 
@@ -56,6 +56,14 @@ impl Fid {
         match self.kind {
             FileKind::Directory => Ok(self),
             _ => Err(frontend_error(Code::NotDirectory, "invalid fid: it is a file, and a directory is needed")),
+        }
+    }
+
+    /// The open file, if it holds back unfinished lines.
+    pub fn file_of_lines(&self) -> Option<Arc<dyn Handle>> {
+        match &self.open {
+            Some(OpenFid::File { handle, takes_lines: true, .. }) => Some(handle.clone()),
+            _ => None,
         }
     }
 }

@@ -5,12 +5,12 @@
 
 use super::error::{RequestError, frontend_error};
 use super::fids::{DirCursor, Fid, OpenFid};
-use super::pending::{RequestFuture, RequestKind, RequestResult};
+use super::pending::{RequestFuture, RequestKind, RequestResult, SendReply};
 use super::responder::{Responder, qid, qid_kind};
 use super::session::NinepSession;
 use super::short_reads::ShortReads;
 use super::walk::check_name;
-use blixard_fs_tree::{Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use blixard_fs_tree::{Completion, DirEntry, END_LINE_OFFSET, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use blixard_ninep::field::Field;
 use blixard_ninep::{Dialect, Qid, Reply, linux};
 use blixard_text::{Code, Refusal};
@@ -27,7 +27,7 @@ const DOT_DOT: u64 = i64::MAX.unsigned_abs();
 fn keep_open_during<T: Send + 'static>(
     handle: Arc<dyn Handle>,
     wait: futures::future::BoxFuture<'static, Result<T, Refusal>>,
-    finished: fn(T) -> RequestResult,
+    finished: impl FnOnce(T) -> RequestResult + Send + 'static,
 ) -> RequestFuture {
     wait.map(move |result| {
         drop(handle);
@@ -71,7 +71,7 @@ impl NinepSession {
                     // open(5): truncation requires write permission.
                     self.tree.truncate(&fid.caller, fid.qid_path, 0)?;
                 }
-                let OpenedFile { mut handle, commands, stream } = self.tree.open(&fid.caller, fid.qid_path, mode)?;
+                let OpenedFile { mut handle, takes_lines, stream } = self.tree.open(&fid.caller, fid.qid_path, mode)?;
                 // Linux's client would block until the caller's buffer is full, instead of returning what has arrived.
                 if self.is_linux
                     && stream
@@ -80,7 +80,7 @@ impl NinepSession {
                 {
                     handle = Arc::new(ShortReads::new(handle, data_max));
                 }
-                OpenFid::File { handle, mode, commands }
+                OpenFid::File { handle, mode, takes_lines }
             }
         };
         let qid = qid(self.tree.qid_info(&fid.caller, fid.qid_path)?);
@@ -126,18 +126,19 @@ impl NinepSession {
         data: &[u8],
         responder: &mut Responder<'_>,
     ) -> Result<(), RequestError> {
-        let OpenFile { handle, mode, takes_commands } = open_file_of(self.fids.get(number)?, number)?;
+        let OpenFile { handle, mode, takes_lines } = open_file_of(self.fids.get(number)?, number)?;
         if !mode.write {
             return Err(frontend_error(Code::BadFile, format!("invalid write: fid {number} is not open for writing")));
         }
-        // A client splits data that exceeds one message. The rest of the last line would become a command of its own.
-        let is_split_mid_line = data.len() == self.data_max() && !data.ends_with(b"\n");
-        if takes_commands && is_split_mid_line {
-            return Err(frontend_error(Code::TooLong, split_write_message(data.len())));
-        }
         // The limits are checked first, because the write may take effect as soon as the handle has it.
         let request_kind = RequestKind::Write { count: data.len() };
-        self.check_can_defer(request_kind)?;
+        if let Err(error) = self.check_can_defer(request_kind) {
+            // The pieces before and after this one must not be joined.
+            if takes_lines {
+                handle.abort_upload();
+            }
+            return Err(error);
+        }
         match handle.write(offset, Bytes::copy_from_slice(data)) {
             Completion::Now(count) => responder.send_write(count?),
             Completion::Later(wait) => {
@@ -147,10 +148,45 @@ impl NinepSession {
         }
     }
 
-    /// A no-op: data is already committed when Rwrite is sent.
-    pub(super) fn fsync(&mut self, fid: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
-        self.fids.get(fid)?;
-        responder.send(&Reply::Fsync {})
+    pub(super) fn fsync(&mut self, number: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
+        self.sync_fid(number, Reply::Fsync {}, responder)
+    }
+
+    pub(super) fn sync_fid(
+        &mut self,
+        number: u32,
+        reply: Reply<'static>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
+        let file = self.fids.get(number)?.file_of_lines();
+        if file.is_some() {
+            self.check_can_defer(RequestKind::Write { count: 0 })?;
+        }
+        self.end_line(file, reply, responder)
+    }
+
+    /// Sends `reply` once the file's unfinished line is done. Any other data was committed before its Rwrite.
+    ///
+    /// No limit applies, because a Tclunk cannot be repeated. A waiting request keeps its file open, so the user's
+    /// quota of open files bounds those that have no fid.
+    pub(super) fn end_line(
+        &mut self,
+        file: Option<Arc<dyn Handle>>,
+        reply: Reply<'static>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
+        let Some(file) = file else { return responder.send(&reply) };
+        match file.write(END_LINE_OFFSET, Bytes::new()) {
+            Completion::Now(ended) => {
+                ended?;
+                responder.send(&reply)
+            }
+            Completion::Later(wait) => {
+                let send: SendReply = Box::new(move |responder: &mut Responder<'_>| responder.send(&reply));
+                let work = keep_open_during(file, wait, |_| RequestResult::Reply(send));
+                self.defer(responder.tag, RequestKind::Write { count: 0 }, None, work)
+            }
+        }
     }
 
     /// Returns only whole records. Each record's offset is the cookie from which the next Treaddir continues.
@@ -246,25 +282,17 @@ impl NinepSession {
 struct OpenFile<'f> {
     handle: &'f Arc<dyn Handle>,
     mode: OpenMode,
-    /// Each write holds whole commands, as for a ctl file.
-    takes_commands: bool,
+    takes_lines: bool,
 }
 
 fn open_file_of(fid: &Fid, number: u32) -> Result<OpenFile<'_>, RequestError> {
     match &fid.open {
-        Some(OpenFid::File { handle, mode, commands }) => {
-            Ok(OpenFile { handle, mode: *mode, takes_commands: *commands })
+        Some(OpenFid::File { handle, mode, takes_lines }) => {
+            Ok(OpenFile { handle, mode: *mode, takes_lines: *takes_lines })
         }
         Some(OpenFid::Directory(_)) => Err(frontend_error(Code::IsDirectory, "invalid operation: it is a directory")),
         None => Err(frontend_error(Code::BadFile, format!("invalid fid: {number} is not open"))),
     }
-}
-
-fn split_write_message(length: usize) -> String {
-    format!(
-        "the write is too long: it fills a message of {length} bytes and ends mid-line, but each write must hold \
-         complete commands; write less at once, or mount with a larger msize"
-    )
 }
 
 /// The records of one Rreaddir.

@@ -68,8 +68,7 @@ impl NinepSession {
     }
 
     /// Passes a truncation, as done by `>`, to the tree and ignores the times that Linux sends with it. A record that
-    /// changes nothing is an fsync, which is a no-op because writes are already committed. Any other change is rejected
-    /// without effect.
+    /// changes nothing is an fsync. Any other change is rejected without effect.
     pub(super) fn wstat(
         &mut self,
         number: u32,
@@ -96,8 +95,9 @@ impl NinepSession {
         }
         if truncates {
             self.tree.truncate(&fid.caller, fid.qid_path, wanted.length)?;
+            return responder.send(&Reply::Wstat {});
         }
-        responder.send(&Reply::Wstat {})
+        self.sync_fid(number, Reply::Wstat {}, responder)
     }
 
     pub(super) fn refuse_change(&self, fid: &Fid, name: &str, creation: CreateKind) -> Result<RequestError, Refusal> {

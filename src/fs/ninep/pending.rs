@@ -17,7 +17,7 @@ pub(super) enum RequestResult {
     /// The number of bytes written.
     Wrote(usize),
     Removed,
-    Stat(SendReply),
+    Reply(SendReply),
 }
 
 pub(super) type SendReply = Box<dyn FnOnce(&mut Responder<'_>) -> Result<(), RequestError> + Send>;

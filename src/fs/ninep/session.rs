@@ -237,8 +237,8 @@ impl NinepSession {
     }
 
     fn clunk(&mut self, fid: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
-        self.remove_fid(fid)?;
-        responder.send(&Reply::Clunk {})
+        let file = self.remove_fid(fid)?.file_of_lines();
+        self.end_line(file, Reply::Clunk {}, responder)
     }
 
     /// Removes a fid from the table and cancels its pending reads.

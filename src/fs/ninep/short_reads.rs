@@ -55,6 +55,10 @@ impl Handle for ShortReads {
     fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         self.stream.write(offset, data)
     }
+
+    fn abort_upload(&self) {
+        self.stream.abort_upload();
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::core::verbs::Attributes;
 use crate::core::warnings::{Preview, take_preview};
 use blixard_api::call::{Line, Outcome};
 use blixard_engine_state::{Command, NodeRole};
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Refusal, attrs, duration};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -78,6 +78,10 @@ impl Handle for InvitationHandle {
             Err(refusal) => (Err(refusal), String::new()),
         };
         self.reply.submit(&self.open, data.len(), commands, move |_replies| format!("{token}\n"))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        self.reply.rehearse(std::future::ready(self.parse(&line.text)))
     }
 }
 

@@ -11,7 +11,7 @@ use blixard_engine_state::storage::name_of;
 use blixard_engine_state::vm::SavedContainer;
 use blixard_engine_state::volume::named::SavedVolume;
 use blixard_engine_state::{Command, NamedVolume, OperationId, OperationVerb, Principal, Reply, Snapshot, State, Work};
-use blixard_fs_tree::{Completion, Handle, gone};
+use blixard_fs_tree::{Completion, Handle, Lines, gone};
 use blixard_text::{Refusal, attrs};
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
@@ -150,5 +150,16 @@ impl Handle for DrivenHandle {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let session = self.0.clone();
         Completion::Later(Box::pin(async move { session.lock().await.write(&data).await.map(|()| data.len()) }))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let session = self.0.clone();
+        Completion::Later(Box::pin(async move {
+            let session = session.lock().await;
+            match session.operation {
+                None => session.parse(&line.text).await.map(drop),
+                Some(_) => Ok(()),
+            }
+        }))
     }
 }

@@ -9,7 +9,7 @@ use crate::forward;
 use crate::vms::attrs::parse_name;
 use blixard_engine::local::backup_job::{Action, PlanRequest};
 use blixard_engine_state::{AccessTarget, Permission, PlanId, State, Vm, VmId};
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Attr, Code, Message, Refusal, attrs, message, yes_no};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -201,25 +201,34 @@ fn parse_cancel(words: &[Attr]) -> Result<u64, Refusal> {
     number.ok_or_else(|| Refusal::invalid("invalid write: use cancel=NUMBER, with the number of a request"))
 }
 
+fn parse_words(line: &[u8]) -> Result<Vec<Attr>, Refusal> {
+    attrs::parse_line(blixard_text::decode(line)?.trim())
+}
+
 impl RequestHandle {
-    fn accept(&self, data: &[u8]) -> Result<(), Refusal> {
-        let words = attrs::parse_line(blixard_text::decode(data)?.trim())?;
-        let state = self.open.server.state();
-        let plan = render::plan(&self.open.request(&state))?;
-        let user = &self.open.caller.user;
+    fn parse_request(&self, words: &[Attr]) -> Result<Request, Refusal> {
         let (request, command) = match self.file {
-            REQUESTS_FILE => {
-                let id = parse_cancel(&words)?;
-                return self.background()?.cancel(&state, plan, user, id);
-            }
-            SAVE_FILE => (parse_save(&self.open, &words)?, "backup create"),
-            _ => (parse_restore(&self.open, &words)?, "backup restore"),
+            SAVE_FILE => (parse_save(&self.open, words)?, "backup create"),
+            _ => (parse_restore(&self.open, words)?, "backup restore"),
         };
         if !self.can_read && !request.is_background {
             return Err(Refusal::invalid(format!(
                 "invalid write: open it for reading too, add background=yes, or use 'blixard {command} --plan'"
             )));
         }
+        Ok(request)
+    }
+
+    fn accept(&self, data: &[u8]) -> Result<(), Refusal> {
+        let words = parse_words(data)?;
+        let state = self.open.server.state();
+        let plan = render::plan(&self.open.request(&state))?;
+        let user = &self.open.caller.user;
+        if self.file == REQUESTS_FILE {
+            let id = parse_cancel(&words)?;
+            return self.background()?.cancel(&state, plan, user, id);
+        }
+        let request = self.parse_request(&words)?;
         let idle = self.exchange.try_lock().ok().filter(|exchange| exchange.pending.is_none());
         let mut exchange = idle.ok_or_else(|| Refusal::busy("busy: a request is under way; read its reply"))?;
         if request.is_background {
@@ -274,5 +283,12 @@ impl Handle for RequestHandle {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let written = self.accept(&data).map(|()| data.len());
         Completion::Now(self.open.record_error(written))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        Completion::Now(parse_words(&line.text).and_then(|words| match self.file {
+            REQUESTS_FILE => parse_cancel(&words).map(drop),
+            _ => self.parse_request(&words).map(drop),
+        }))
     }
 }

@@ -5,7 +5,9 @@ use super::link::Origin;
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
 use blixard_fs_tree::error_replay::ErrorReplay;
-use blixard_fs_tree::{Behaviour, Completion, Handle, OpenMode, OpenedFile, Resumption, StreamRequest, may_continue};
+use blixard_fs_tree::{
+    Behaviour, Completion, END_LINE_OFFSET, Handle, OpenMode, OpenedFile, Resumption, StreamRequest,
+};
 use blixard_ninep::client::{ClientFile, OpenPrefetch};
 use blixard_ninep::linux::open;
 use blixard_text::Refusal;
@@ -49,8 +51,8 @@ struct RemoteFile {
     prefetched: Mutex<Prefetched>,
     /// Data has been written through this open.
     written: AtomicBool,
-    /// The last write may have left the server with an incomplete text, which is lost with the connection.
-    mid_text: AtomicBool,
+    /// The last write has ended within a line. The server loses that line with the connection.
+    mid_line: AtomicBool,
     /// The stream has been read through this open.
     was_read: AtomicBool,
     /// A write reopened the file, and the gap has not been reported to the reader.
@@ -95,7 +97,7 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
     let open_on = |session: Arc<RemoteSession>| open_and_prefetch(&shared, session, inode, mode, stream);
     let (current, version, prefetched) = shared.with_retry(open_on).await?;
     let (current, prefetched) = (Mutex::new(current), Mutex::new(prefetched));
-    let [written, mid_text, was_read, unreported_gap] = [(); 4].map(|()| AtomicBool::new(false));
+    let [written, mid_line, was_read, unreported_gap] = [(); 4].map(|()| AtomicBool::new(false));
     let error_replay = ErrorReplay::default();
     let open = RemoteFile {
         shared,
@@ -107,13 +109,13 @@ pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) 
         current,
         prefetched,
         written,
-        mid_text,
+        mid_line,
         was_read,
         unreported_gap,
         error_replay,
         snapshot_call: Mutex::default(),
     };
-    Ok(OpenedFile { handle: Arc::new(RemoteHandle(Arc::new(open))), stream, commands: false })
+    Ok(OpenedFile { handle: Arc::new(RemoteHandle(Arc::new(open))), stream, takes_lines: false })
 }
 
 async fn open_and_prefetch(
@@ -186,6 +188,12 @@ impl RemoteFile {
     }
 
     async fn read(&self, offset: u64, count: u32) -> Result<Bytes, Refusal> {
+        // A read ends the line, unless that was lost.
+        if self.mid_line.load(Ordering::SeqCst) {
+            let session = self.shared.link.session().await?;
+            self.file_on(&session).ok_or_else(gap_error)?;
+            self.mid_line.store(false, Ordering::SeqCst);
+        }
         if self.stream {
             return match StreamRequest::decode(offset) {
                 StreamRequest::Next => self.read_next(count).await,
@@ -304,7 +312,7 @@ impl RemoteFile {
     /// Whether the server holds written data that it discards with the connection.
     fn has_draft(&self) -> bool {
         let is_replaced = self.behaviour.writes.is_replaced_at_close();
-        self.mid_text.load(Ordering::SeqCst) || is_replaced && self.written.load(Ordering::SeqCst)
+        self.mid_line.load(Ordering::SeqCst) || is_replaced && self.written.load(Ordering::SeqCst)
     }
 
     /// Writes without retrying: a write sent on a lost connection may have taken effect.
@@ -313,6 +321,7 @@ impl RemoteFile {
             let file = match self.file_on(&session) {
                 Some(file) => file,
                 None if self.has_draft() => return Err(gap_error().into()),
+                None if offset == END_LINE_OFFSET => return Ok(0),
                 None => {
                     let loss_reported = self.current().loss_reported;
                     let file = self.reopen(&session, 0).await?;
@@ -330,10 +339,17 @@ impl RemoteFile {
                 *self.snapshot_call.lock() = Some(SnapshotCall::WrittenOn(session));
             }
             self.written.store(true, Ordering::SeqCst);
-            self.mid_text.store(!self.stream && may_continue(data), Ordering::SeqCst);
             Ok(data.len())
         };
-        self.shared.without_retry(write).await
+        let written = self.shared.without_retry(write).await;
+        if offset == END_LINE_OFFSET {
+            self.mid_line.store(false, Ordering::SeqCst);
+        } else if self.behaviour.writes.takes_lines() && !data.is_empty() {
+            // After a failed write, the next one may start within a line too.
+            let is_rest_lost = written.is_err() && self.mid_line.load(Ordering::SeqCst);
+            self.mid_line.store(is_rest_lost || !data.ends_with(b"\n"), Ordering::SeqCst);
+        }
+        written
     }
 }
 

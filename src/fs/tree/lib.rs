@@ -206,29 +206,48 @@ pub trait Handle: Send + Sync {
     }
     /// Marks the written data as incomplete, so that the close does not commit it.
     fn abort_upload(&self) {}
+    /// Like `write`, for a file of lines that must know their place in a longer text.
+    fn write_lines(&self, lines: Lines) -> Completion<usize> {
+        self.write(0, lines.text)
+    }
+    /// Fails if a file of lines can tell that it would refuse this line. It changes nothing, and records no error.
+    fn rehearse(&self, _line: Lines) -> Completion<()> {
+        Completion::Now(Ok(()))
+    }
+    /// True once a request has switched a file of lines to binary data.
+    fn takes_data(&self) -> bool {
+        false
+    }
+}
+
+/// Whole lines of a text that may have taken several writes.
+pub struct Lines {
+    pub text: Bytes,
+    /// The number of earlier lines, all of which are done.
+    pub before: usize,
+}
+
+impl Lines {
+    /// The lines of a text that has no others.
+    pub fn alone(text: Bytes) -> Lines {
+        Lines { text, before: 0 }
+    }
 }
 
 /// An empty write at this offset means [`Handle::abort_upload`]. Unlike the call, it passes through 9P.
 pub const ABORT_OFFSET: u64 = 0xB4 << 56;
 
-/// Whether a write may be one chunk of a longer text. Editors and stdio split their output at multiples of 4 KiB.
-pub fn may_continue(data: &[u8]) -> bool {
-    !data.is_empty() && data.len().is_multiple_of(4096)
-}
-
-/// Whether a write is a chunk that ends inside a line. A file with [`Writes::ChunkedText`] holds it back.
-pub fn ends_mid_line(data: &[u8]) -> bool {
-    may_continue(data) && !data.ends_with(b"\n")
-}
+/// An empty write at this offset ends the unfinished line of a file that [takes lines](OpenedFile::takes_lines), and
+/// returns its outcome. Frontends send it for an fsync and for a close.
+pub const END_LINE_OFFSET: u64 = 0xB6 << 56;
 
 /// The result of an open.
 pub struct OpenedFile {
     pub handle: Arc<dyn Handle>,
     /// Offsets are ignored and there is one cursor (FOPEN_STREAM).
     pub stream: bool,
-    /// Each write holds command lines that take effect on their own, so a write that the client split at its transfer
-    /// size must be rejected.
-    pub commands: bool,
+    /// The file is open for writing, and answers a write at [`END_LINE_OFFSET`].
+    pub takes_lines: bool,
 }
 
 /// A read at this offset asks whether a job's output has ended, and gets [`COMPLETE_REPLY`] if so. Other

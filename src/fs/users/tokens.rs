@@ -6,13 +6,14 @@ use crate::core::handles::OpenContext;
 use crate::core::reply_buffer::ReplyBuffer;
 use crate::core::table::RequestContext;
 use crate::core::verbs::Attributes;
+use crate::core::warnings::rehearse;
 use blixard_engine_state::user::token::is_login_serial;
 use blixard_engine_state::user::token::{Issuer, Token};
 use blixard_engine_state::{Command, TokenVerb};
 use blixard_engine_state::{User, UserId};
 use blixard_fs_tree::Credential;
 use blixard_fs_tree::logins;
-use blixard_fs_tree::{Completion, Handle, OpenMode};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Attr, Refusal, attrs, columns::Table, duration, time::rfc3339, unknown};
 use blixard_util::token;
 use bytes::Bytes;
@@ -161,5 +162,10 @@ impl Handle for TokensHandle {
 
     fn is_confidential(&self) -> bool {
         true
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let (open, parsed) = (self.open.for_rehearsal(&line), self.parse(&line.text));
+        self.reply.rehearse(async move { rehearse(&open, vec![(line.before + 1, parsed?.0)]).await })
     }
 }

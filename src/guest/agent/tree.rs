@@ -382,7 +382,7 @@ impl Tree for GuestTree {
         let (row, number) = self.find(qid_path)?;
         if matches!(row.3, GuestFile::Service | GuestFile::Output) {
             let relay = if row.3 == GuestFile::Service { Relay::to_supervisor() } else { Relay::to_output() };
-            return Ok(OpenedFile { handle: Arc::new(relay), stream: false, commands: false });
+            return Ok(OpenedFile { handle: Arc::new(relay), stream: false, takes_lines: false });
         }
         let starter = Arc::new(Starter { tree: self.clone(), reply: Mutex::default(), session: AtomicU64::new(0) });
         let handle = Arc::new(GuestFileHandle {
@@ -392,7 +392,7 @@ impl Tree for GuestTree {
             starter,
             status_read: AtomicBool::new(false),
         });
-        Ok(OpenedFile { handle, stream: false, commands: false })
+        Ok(OpenedFile { handle, stream: false, takes_lines: false })
     }
 
     fn remove(&self, _: &Caller, _: QidPath, _: &str, _: bool) -> Completion<()> {

@@ -18,7 +18,6 @@ const ENOTDIR: i32 = 20;
 const EISDIR: i32 = 21;
 const EINVAL: i32 = 22;
 const ENAMETOOLONG: i32 = 36;
-const EMSGSIZE: i32 = 90;
 const EOPNOTSUPP: i32 = 95;
 
 fn version<S: Read + Write>(raw: &mut RawClient<S>, msize: u32, version: &str) -> Message {
@@ -217,12 +216,6 @@ fn writes_are_not_split() {
         raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(b"bad") }, EINVAL);
         raw.assert_ok(&Request::Write { fid: 3, offset: 0, data: Data(b"ok") });
         raw.fsync(3);
-        // A command that fills the message may have been split, unless it ends with a newline.
-        let mut long = [b"ok ".as_slice(), &[b'x'; 65_536]].concat()[..65_536 - 24].to_vec();
-        raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long) }, EMSGSIZE);
-        raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long[1..]) }, EINVAL);
-        *long.last_mut().unwrap() = b'\n';
-        raw.assert_ok(&Request::Write { fid: 3, offset: 0, data: Data(&long) });
         raw.open(4, &["dir"], open::READ_ONLY);
         raw.assert_fails(&Request::Write { fid: 4, offset: 0, data: Data(b"x") }, EISDIR);
         if dialect == Dialect::L {

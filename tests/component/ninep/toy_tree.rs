@@ -231,7 +231,7 @@ impl Tree for ToyTree {
             waiting: self.waiting.clone(),
             released: self.released.subscribe(),
         });
-        Ok(OpenedFile { handle, stream: kind == FileKind::Stream, commands: place.0 == 7 })
+        Ok(OpenedFile { handle, stream: kind == FileKind::Stream, takes_lines: false })
     }
 
     fn remove(&self, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {

@@ -14,6 +14,7 @@ use blixard::fs::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
 };
 use blixard::guest::client::GuestClient;
+use blixard::text::lines::terminated;
 use blixard::text::{Code, Refusal, log_filter};
 use blixard::util::clock::HybridClock;
 use bytes::Bytes;
@@ -230,8 +231,9 @@ impl Cluster {
         self.server.stat(&self.root(), self.find(path).unwrap()).unwrap()
     }
 
+    /// A write to a file of lines gets a newline if it has none at its end.
     pub fn open(&self, caller: &Caller, path: &str, mode: OpenMode) -> Result<OpenedFile, Refusal> {
-        self.server.open(caller, self.find(path)?, mode)
+        self.server.open(caller, self.find(path)?, mode).map(with_newlines)
     }
 
     /// Opens a file as root for reading and writing.
@@ -286,6 +288,32 @@ impl Cluster {
             }
         }
         found
+    }
+}
+
+/// Makes each write to a file of lines end its last line, as `echo` does.
+pub fn with_newlines(opened: OpenedFile) -> OpenedFile {
+    if opened.takes_lines { OpenedFile { handle: Arc::new(Echo(opened.handle)), ..opened } } else { opened }
+}
+
+struct Echo(Arc<dyn Handle>);
+
+impl Handle for Echo {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        self.0.read(offset, count)
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        let length = data.len();
+        self.0.write(offset, terminated(data.into()).into()).map(move |_| length)
+    }
+
+    fn is_confidential(&self) -> bool {
+        self.0.is_confidential()
+    }
+
+    fn abort_upload(&self) {
+        self.0.abort_upload();
     }
 }
 

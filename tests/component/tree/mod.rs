@@ -14,6 +14,7 @@ mod hostdevs;
 mod http;
 mod http_browser;
 mod jobs;
+mod lines;
 mod lockout;
 mod metrics;
 mod offers;

@@ -105,7 +105,7 @@ async fn truncation_before_a_write_is_ignored() {
     let mode = OpenMode { write: true, truncate: true, ..OpenMode::default() };
     let handle = cluster.server.open(&root, place, mode).unwrap().handle;
     cluster.server.truncate(&root, place, 0).unwrap();
-    write(&*handle, "set cpus=2").await.unwrap();
+    write(&*handle, "set cpus=2\n").await.unwrap();
     assert!(cluster.read("vms/1/spec").await.contains("cpus=2"));
 }
 

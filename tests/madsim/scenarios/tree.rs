@@ -125,7 +125,7 @@ impl Tree for TestTree {
 
     fn open(&self, _: &Caller, qid_path: QidPath, _: OpenMode) -> Result<OpenedFile, Refusal> {
         ledger().open_files += 1;
-        Ok(OpenedFile { handle: Arc::new(File(qid_path)), stream: true, commands: false })
+        Ok(OpenedFile { handle: Arc::new(File(qid_path)), stream: true, takes_lines: false })
     }
 
     fn record_error(&self, _: &Caller, _: &Refusal) {}

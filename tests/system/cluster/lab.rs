@@ -345,10 +345,11 @@ impl Node {
         read.unwrap_or_else(|e| panic!("{}: {path}: {e}; log:\n{}", NAMES[self.index], self.log_text()))
     }
 
-    /// Writes to a tree file in one write(2).
+    /// Writes to a tree file in one write(2). A file of lines gets a last newline.
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
+        let text = crate::support::as_written(path, text);
         let mut file = std::fs::File::options().write(true).open(self.mount.join(path))?;
-        assert_eq!(file.write(text.as_bytes())?, text.len());
+        assert_eq!(file.write(&text)?, text.len());
         Ok(())
     }
 

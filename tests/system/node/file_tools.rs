@@ -77,10 +77,10 @@ for queue in somewhere somewhere-2; do
     cmp jobs/routes $T/rules
     grep 'line 290' err
 done
-head -c 4096 <(seq -f 'user=v%04g -> queue=somewhere' 300) > $T/cut
+{ seq -f 'user=v%04g -> queue=somewhere' 300; printf 'user=w -> col'; } > $T/cut
 fails cat $T/cut > jobs/routes 2> $T/complaint
-grep "Message too long" $T/complaint
-until_true 'tail -n 1 err | grep "looks incomplete"'
+grep "Invalid argument" $T/complaint
+tail -n 1 err | grep "line 301"
 cmp jobs/routes $T/rules
 { seq -f '# %029g' 127; printf '%32s' '-> queue=whole'; } | blixard write jobs/routes
 grep queue=whole jobs/routes

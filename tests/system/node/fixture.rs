@@ -217,10 +217,11 @@ impl Node {
         std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}"))
     }
 
-    /// Writes to a tree file in one write(2).
+    /// Writes to a tree file in one write(2). A file of lines gets a last newline.
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
+        let text = crate::support::as_written(path, text);
         let mut file = std::fs::File::options().write(true).open(self.mount().join(path))?;
-        let n = file.write(text.as_bytes())?;
+        let n = file.write(&text)?;
         assert_eq!(n, text.len(), "a short write to {path}");
         Ok(())
     }

@@ -55,4 +55,5 @@ pub mod transcripts;
 mod users;
 mod verbs;
 mod volumes;
+mod whole_lines;
 mod writers;

@@ -275,7 +275,7 @@ fn a_hundred_readers_and_two_mounts_at_once() {
     });
 }
 
-/// As on a local mount, an oversized write is rejected as a whole, however the kernel splits it.
+/// As on a local mount, a write with an oversized line is rejected as a whole, however the kernel splits it.
 #[test]
 fn remote_write_is_accepted_or_rejected_as_a_whole() {
     const WRITE_BYTES_MAX: usize = 64 * 1024;
@@ -284,12 +284,7 @@ fn remote_write_is_accepted_or_rejected_as_a_whole() {
     let mut text = vec![b' '; 3 * WRITE_BYTES_MAX];
     let aligned = text.as_ptr().align_offset(4096);
     for offset in [0, 1, 4095] {
-        for (length, fits) in [
-            (WRITE_BYTES_MAX, true),
-            (WRITE_BYTES_MAX + 1, false),
-            (WRITE_BYTES_MAX + 4096, false),
-            (2 * WRITE_BYTES_MAX, false),
-        ] {
+        for (length, fits) in [(WRITE_BYTES_MAX, true), (WRITE_BYTES_MAX + 4096, false), (2 * WRITE_BYTES_MAX, false)] {
             let lines = &mut text[aligned + offset..][..length];
             lines.fill(b'#');
             lines[..11].copy_from_slice(b"image=tiny\n");

@@ -44,7 +44,7 @@ succeeded
 "it's"
 $ printf 'name=%s image=tiny\n' p q >$HOME/FILE; call web start
 done
-$ here= follow interfaces/mounting.md#transactions; cat vms/web/wait vms/q/state; value vms/web cpus
+$ here= follow interfaces/mounting.md#lines-and-transactions; cat vms/web/wait vms/q/state; value vms/web cpus
 running
 defined
 2

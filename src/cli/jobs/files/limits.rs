@@ -58,7 +58,7 @@ pub(super) async fn check(client: &Cluster, line: &str, survey: &Survey, can_exc
 async fn explain(client: &Cluster, line: &str) -> Result<String, ClientError> {
     let file = client.ninep().open("jobs/ctl", open::READ_WRITE).await?;
     // A read that overtook the write would get the reply to an earlier question.
-    file.write(0, format!("explain {line}").as_bytes()).await?;
+    file.write(0, format!("explain {line}\n").as_bytes()).await?;
     Ok(String::from_utf8_lossy(&file.read_all().await?).into_owned())
 }
 

@@ -1,7 +1,7 @@
 //! `retry` of an evicted job: `apply` cannot read the archive, so the entry carries the job.
 
 use super::fetch::{self, BATCH_JOBS_MAX};
-use crate::core::handles::{self, OpenContext, name_refused_line};
+use crate::core::handles::{self, OpenContext};
 use crate::core::server::Server;
 use blixard_engine_state::{Command, JobId, Principal, Reply, State};
 use blixard_text::{Code, Refusal};
@@ -56,7 +56,7 @@ async fn submit_with_recall(
             Err(refusal) if attempts < ATTEMPTS_MAX && has_lost_race(&refusal) => attempts += 1,
             Err(mut refusal) => {
                 refusal.index = refusal.index.and_then(|index| index.checked_sub(added));
-                return Err(name_refused_line(refusal, &numbers));
+                return Err(open.name_refused_line(refusal, &numbers));
             }
         }
     }

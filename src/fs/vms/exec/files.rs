@@ -8,7 +8,7 @@ use crate::core::handles::{OpenContext, not_open_for};
 use crate::core::table::RequestContext;
 use crate::forward;
 use blixard_engine_state::VmId;
-use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode, gone};
 use blixard_text::Refusal;
 use blixard_util::task::TaskKind;
 use bytes::Bytes;
@@ -134,6 +134,13 @@ impl Handle for SessionFile {
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let (shared, length) = (self.0.clone(), data.len());
         Completion::Later(Box::pin(async move { shared.open.record_error(shared.write(data).await).map(|()| length) }))
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        Completion::Now(match self.0.role {
+            SessionFileRole::Ctl => Verb::parse(&line.text).map(drop),
+            _ => Err(not_open_for("writing")),
+        })
     }
 }
 

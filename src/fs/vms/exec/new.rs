@@ -11,7 +11,7 @@ use crate::forward;
 use crate::vms::session_log;
 use blixard_engine::local::Awake;
 use blixard_engine_state::{ActualState, State, Vm, VmId};
-use blixard_fs_tree::{Completion, Handle, OpenMode, gone};
+use blixard_fs_tree::{Completion, Handle, Lines, OpenMode, gone};
 use blixard_guest::any_agent::AnyAgent;
 use blixard_guest::qemu_ga;
 use blixard_guest::session::SessionSpec;
@@ -85,6 +85,12 @@ impl Handle for NewFile {
             *file.started.lock() = Some(started);
             Ok(number)
         })
+    }
+
+    fn rehearse(&self, line: Lines) -> Completion<()> {
+        let state = self.open.server.state();
+        let vm = state.vms.get(VmId(self.open.object)).ok_or_else(gone);
+        self.reply.rehearse(std::future::ready(vm.and_then(|vm| (self.starter.parse)(vm, &line.text))))
     }
 }
 

@@ -90,7 +90,6 @@ pub(super) fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
         let message = format!("the command exceeds the limit of {} KiB", blixard_guest::session::SPEC_BYTES_MAX >> 10);
         return Err(Refusal::new(Code::TooLong, message));
     }
-    attrs::check_not_split(data)?;
     let text = blixard_text::decode(data)?;
     let line = text.trim_end_matches(['\r', '\n']);
     if line.contains('\n') {
