@@ -2,6 +2,10 @@
 
 use blixard_text::{Refusal, attrs, attrs::quote, size};
 
+/// The variable that names the directory of a container image whose new files are results of the job. It is no
+/// attribute, because an older agent would refuse that.
+pub const WORKDIR_VARIABLE: &str = "BLIXARD_WORKDIR";
+
 /// A command to run in a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuestCommandSpec {
@@ -80,6 +84,10 @@ pub struct GuestExit {
     pub out_of_memory: bool,
     /// The working directory is not empty.
     pub leaves_files: bool,
+    /// The working directory had no room for all of the command's files.
+    pub is_work_full: bool,
+    /// The same for /tmp, in a guest that exists for this command.
+    pub is_tmp_full: bool,
     /// None if the command never ran.
     pub usage: Option<GuestUsage>,
     /// The processes that were still running when the command exited, and were killed then.
@@ -94,6 +102,8 @@ impl From<GuestExitReason> for GuestExit {
             reason,
             out_of_memory: false,
             leaves_files: false,
+            is_work_full: false,
+            is_tmp_full: false,
             usage: None,
             leftover_processes: 0,
             oom_kills: 0,
@@ -109,7 +119,12 @@ impl GuestExit {
             GuestExitReason::Signal(signal) => format!("signal={signal}"),
             GuestExitReason::SpawnFailed(message) => format!("refused={}", quote(message)),
         };
-        let flags = [(self.out_of_memory, " out-of-memory"), (self.leaves_files, " leaves-files")];
+        let flags = [
+            (self.out_of_memory, " out-of-memory"),
+            (self.leaves_files, " leaves-files"),
+            (self.is_work_full, " work-full"),
+            (self.is_tmp_full, " tmp-full"),
+        ];
         let flags = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| *word);
         let usage = self.usage.map(|usage| format!(" cpu-ms={} memory-peak={}", usage.cpu_ms, usage.memory_peak_bytes));
         let mut line: String = std::iter::once(reason.as_str()).chain(flags).chain(usage.as_deref()).collect();
@@ -141,6 +156,8 @@ impl GuestExit {
             reason,
             out_of_memory: has_flag("out-of-memory"),
             leaves_files: has_flag("leaves-files"),
+            is_work_full: has_flag("work-full"),
+            is_tmp_full: has_flag("tmp-full"),
             usage,
             leftover_processes: count("leftover-processes"),
             oom_kills: count("oom-kills"),
@@ -166,10 +183,20 @@ mod tests {
         }
 
         #[test]
-        fn exit_statuses_round_trip(code: u8, signal: u8, message in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, usage: Option<(u64, u64)>, leftover_processes in 0..3_u32, oom_kills in 0..3_u32) {
+        fn exit_statuses_round_trip(
+            code: u8,
+            signal: u8,
+            message in "[^\0]{0,40}",
+            [out_of_memory, leaves_files, is_work_full, is_tmp_full] in any::<[bool; 4]>(),
+            usage: Option<(u64, u64)>,
+            leftover_processes in 0..3_u32,
+            oom_kills in 0..3_u32,
+        ) {
             let usage = usage.map(|(cpu_ms, memory_peak_bytes)| GuestUsage { cpu_ms, memory_peak_bytes });
             for reason in [GuestExitReason::Code(code), GuestExitReason::Signal(signal), GuestExitReason::SpawnFailed(message)] {
-                let exit = GuestExit { reason, out_of_memory, leaves_files, usage, leftover_processes, oom_kills };
+                let exit = GuestExit {
+                    reason, out_of_memory, leaves_files, is_work_full, is_tmp_full, usage, leftover_processes, oom_kills
+                };
                 prop_assert_eq!(GuestExit::parse(&exit.print()), Some(exit));
             }
         }

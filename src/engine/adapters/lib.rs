@@ -23,6 +23,7 @@ pub use simulated::{SIMULATED, SimulatedAdapter};
 pub use vm::{PoolAdapter, SharedVmAdapter, VmAdapter};
 
 use async_trait::async_trait;
+use blixard_guest::exec_protocol::WORKDIR_VARIABLE;
 use bytes::Bytes;
 use secrets::AttemptSecret;
 use serde::{Deserialize, Serialize};
@@ -112,6 +113,17 @@ pub struct AttemptSpec {
 impl AttemptSpec {
     fn needs_network_card(&self) -> bool {
         self.network || self.egress.is_some()
+    }
+
+    /// The size of the working directory. It has a spare page, so that only a job that exceeds `disk=` fills it.
+    fn work_dir_bytes(&self) -> u64 {
+        self.disk_bytes.saturating_add(rustix::param::page_size() as u64)
+    }
+
+    /// The directory of its container image in which the command starts.
+    fn image_dir(&self) -> Option<&str> {
+        let (_, dir) = self.env.iter().rfind(|(name, _)| name == WORKDIR_VARIABLE)?;
+        self.container.is_some().then_some(dir.as_str())
     }
 
     fn has_authorities(&self) -> bool {
@@ -216,6 +228,19 @@ pub struct AttemptExit {
     /// The processes that the OOM killer killed. An older shim or guest agent does not count them.
     #[serde(default)]
     pub oom_kills: u32,
+    #[serde(default)]
+    pub shortage: Option<Shortage>,
+}
+
+/// Why some of an attempt's files may be missing or cut short.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Shortage {
+    /// Its working directory was full when it ended.
+    WorkDir,
+    /// The same for `/tmp`.
+    TempDir,
+    /// The host could not save them.
+    Saving,
 }
 
 /// A job's stdout or stderr.

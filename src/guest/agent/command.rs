@@ -161,7 +161,7 @@ impl GuestCommand {
                     );
                 }
                 // The child must be reaped even if the command is dropped. After a panic, `ended` fails.
-                REAPER.spawn(watch_exit(child, processes.clone(), exited, exit_sender, spec.dir.clone())).detach();
+                REAPER.spawn(watch_exit(child, processes.clone(), exited, exit_sender, spec.clone())).detach();
                 (
                     input.map(|pipe| PipeEnd::new(pipe, true)),
                     GuestCommandKind::Job { processes, _collectors: collectors },
@@ -396,7 +396,7 @@ async fn watch_exit(
     processes: JobProcesses,
     exited: CancellationToken,
     exit_sender: watch::Sender<Option<GuestExit>>,
-    dir: String,
+    spec: GuestCommandSpec,
 ) {
     let oom_kills_before = oom::kill_count();
     let reaped = reap(child).await;
@@ -409,7 +409,9 @@ async fn watch_exit(
     processes.kill_all();
     exited.cancel();
     let reason = exit_reason(&status);
-    let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    let is_tmp_full = container::is_job_vm() && is_full("/tmp");
+    let is_work_full = container::results::collect(&spec).is_err() || (spec.disk_bytes.is_some() && is_full(&spec.dir));
+    let leaves_files = container::has_files(&spec.dir);
     let oom_kills = u32::try_from(oom::kill_count().saturating_sub(oom_kills_before)).unwrap_or(u32::MAX);
     exit_sender.send_replace(Some(GuestExit {
         reason,
@@ -417,8 +419,16 @@ async fn watch_exit(
         leftover_processes,
         oom_kills,
         leaves_files,
+        is_work_full,
+        is_tmp_full,
         usage,
     }));
+}
+
+/// True if the file system has a limit on its blocks or its inodes, and has reached it.
+fn is_full(dir: &str) -> bool {
+    let Ok(disk) = rustix::fs::statvfs(dir) else { return false };
+    (disk.f_blocks > 0 && disk.f_bavail == 0) || (disk.f_files > 0 && disk.f_favail == 0)
 }
 
 fn exit_reason(status: &io::Result<ExitStatus>) -> GuestExitReason {

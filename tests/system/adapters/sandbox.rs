@@ -52,14 +52,14 @@ async fn work_dir_has_a_size_limit_separate_from_memory() {
     (spec.memory_bytes, spec.disk_bytes) = (16 * MIB, 24 * MIB);
     let (exit, out, err) = fixture.run(&spec).await;
     assert!(text(&err).contains("No space left on device"), "{}", text(&err));
-    assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB));
+    assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB + 4_096));
     assert_eq!((exit.outcome, exit.out_of_memory), (AttemptOutcome::Code(0), false));
     // The number of files is bounded as well.
     let mut spec = fixture.spec("");
     spec.argv = [
         "/usr/bin/perl",
         "-e",
-        "$i = 0; $i++ while mkdir $i; print \"$!\\n\"; print $i > 60000 && $i < 65536; rmdir $_ for 0 .. $i",
+        "$i = 0; $i++ while mkdir $i; print \"$!\\n\"; print $i > 60000 && $i <= 65536; rmdir $_ for 0 .. $i",
     ]
     .map(str::to_owned)
     .into();

@@ -138,6 +138,7 @@ pub(super) fn exit_without_stats(outcome: AttemptOutcome, started_ms: u64) -> At
         out_of_memory: false,
         leftover_processes: 0,
         oom_kills: 0,
+        shortage: None,
         cpu_ms: 0,
         memory_peak_bytes: None,
         started_ms,

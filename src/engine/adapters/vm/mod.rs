@@ -119,7 +119,7 @@ fn exec_request(spec: &AttemptSpec) -> GuestCommandSpec {
         argv: spec.argv.clone(),
         env: trust::variables(trust::BUNDLE).filter(|_| spec.has_authorities()).chain(spec.variables()).collect(),
         dir: GUEST_WORK_DIR.to_owned(),
-        disk_bytes: Some(spec.disk_bytes),
+        disk_bytes: Some(spec.work_dir_bytes()),
         has_stdin: spec.input,
     }
 }

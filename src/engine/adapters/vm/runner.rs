@@ -11,8 +11,8 @@
 
 use super::tree;
 use super::{files, job_vm, secrets};
-use crate::AttemptOutcome;
 use crate::process::VmExitReport;
+use crate::{AttemptOutcome, Shortage};
 use blixard_guest::client::{GuestClient, GuestCommandHandle};
 use blixard_guest::exec_protocol::{GuestCommandSpec, GuestExit, GuestExitReason};
 use blixard_ninep::client::ClientError;
@@ -72,9 +72,11 @@ type RunnerExit = (VmExitReport, u8);
 
 /// `stop_request` means that the command was told to stop.
 fn exit_report(exit: GuestExit, stop_request: bool) -> RunnerExit {
+    let shortage = exit.is_work_full.then_some(Shortage::WorkDir).or(exit.is_tmp_full.then_some(Shortage::TempDir));
     let GuestExit { reason: how, out_of_memory, usage, leftover_processes, oom_kills, .. } = exit;
     let usage = usage.map(|usage| (usage.cpu_ms, usage.memory_peak_bytes));
-    let base = VmExitReport { out_of_memory, usage, leftover_processes, oom_kills, ..VmExitReport::default() };
+    let base =
+        VmExitReport { out_of_memory, usage, leftover_processes, oom_kills, shortage, ..VmExitReport::default() };
     let unforced_exit = |how| Some(how).filter(|_| !stop_request);
     match how {
         GuestExitReason::Code(code) => {
@@ -173,8 +175,8 @@ async fn run_command(
         let (mut report, code) = exit_report(ended, got_sigterm.load(Ordering::Relaxed));
         if leaves_files {
             // Write a provisional report: the job may time out, or the VM may fail, during the copy.
-            report.files_lost = vec!["the job's VM stopped before all its files were copied".to_owned()];
-            report.write();
+            let files_lost = vec!["the job's VM stopped before all its files were copied".to_owned()];
+            VmExitReport { files_lost, shortage: report.shortage.or(Some(Shortage::Saving)), ..report.clone() }.write();
             report.files_lost = files::fetch(guest, request).await.err().into_iter().collect();
         }
         Ok((report, code))

@@ -9,6 +9,7 @@ pub(super) mod pid1;
 mod prepare;
 mod processes;
 pub(super) mod relay;
+pub(super) mod results;
 mod scratch;
 mod supervisor;
 mod systems;
@@ -62,7 +63,12 @@ pub(crate) fn config() -> Option<ContainerConfig> {
 
 /// True if the guest exists for one job in a container.
 pub(super) fn is_job() -> bool {
-    image().is_some() && kernel_argument("blixard.job").is_some()
+    image().is_some() && is_job_vm()
+}
+
+/// True if the guest exists for one job of any kind.
+pub(super) fn is_job_vm() -> bool {
+    kernel_argument("blixard.job").is_some()
 }
 
 /// What follows the prefix in a word of the kernel's command line.

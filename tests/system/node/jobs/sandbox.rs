@@ -62,7 +62,7 @@ fn output_memory_and_disk_limits_apply() {
     let (id, result) =
         run_job(&node, "cmd='head -c 100000000 /dev/zero > file; stat -c %s file; exit 28' disk=4M", "failed");
     assert!(read_text(&node, &format!("jobs/{id}/err")).contains("No space left on device"));
-    assert_eq!((job_stdout(&node, id).as_str(), result.contains("\nexit code 28\n")), ("4194304\n", true), "{result}");
+    assert_eq!((job_stdout(&node, id).as_str(), result.contains("\nexit code 28\n")), ("4198400\n", true), "{result}");
     assert_daemon_healthy(&node);
 }
 

@@ -36,9 +36,19 @@ use std::path::Path;
 /// The job's working directory.
 pub(super) const WORK_DIR: &str = "/work";
 
-/// Enters the job's namespaces and root, and returns its open working directory. This process is already PID 1 of the
-/// job's PID namespace.
-pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> {
+/// These have mounts of the sandbox below them, which an overlay would hide.
+const READ_ONLY_IMAGE_DIRS: [&str; 3] = ["/", "/dev", "/etc"];
+
+/// The open directories in which a job can write.
+pub(super) struct JobDirs {
+    pub(super) work: OwnedFd,
+    pub(super) temp: OwnedFd,
+    /// What the job has created or changed in the directory of its image in which it starts.
+    pub(super) image_changes: Option<OwnedFd>,
+}
+
+/// Enters the job's namespaces and root. This process is already PID 1 of the job's PID namespace.
+pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<JobDirs> {
     // Read these while the host's files are still reachable.
     let etc = etc_files(plan);
     let egress = plan.order.egress.as_ref().filter(|_| plan.order.has_authorities());
@@ -72,8 +82,13 @@ pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> 
         add_authorities(authorities, roots)?;
     }
     remount_read_only(JOB_ETC_DIR)?;
+    let image_changes = make_image_dir_writable(plan)?;
+    Ok(JobDirs { work: open_dir(WORK_DIR)?, temp: open_dir("/tmp")?, image_changes })
+}
+
+fn open_dir(path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-    rustix::fs::open(WORK_DIR, flags, Mode::empty()).map_err(with_context(WORK_DIR))
+    rustix::fs::open(path, flags, Mode::empty()).map_err(with_context(path))
 }
 
 /// The job trusts them, the host's roots and its image's. Some programs read only the system's bundle.
@@ -124,22 +139,45 @@ fn mount_job_dirs(plan: &ShimPlan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
         write(&format!("{JOB_ETC_DIR}/{name}"), text)?;
     }
     mount("proc", "/proc", "proc", BASE_MOUNT_FLAGS | MountFlags::NOEXEC, None).map_err(with_context("/proc"))?;
-    let (order, uid) = (&plan.order, plan.uid);
+    let order = &plan.order;
     mount_tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;
-    // A size of 0 would mean unlimited.
-    let disk_bytes = order.disk_bytes.max(1);
     let has_files = order.container.is_some() && std::fs::read_dir(WORK_DIR)?.next().is_some();
-    let image_files = has_files.then(|| File::open(WORK_DIR)).transpose()?;
-    mount_tmpfs(WORK_DIR, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))?;
-    image_files.map_or(Ok(()), |files| show_image_files(&files, uid))
+    let image_files = has_files.then(|| open_dir(WORK_DIR)).transpose()?;
+    mount_work_dir(plan, WORK_DIR)?;
+    image_files.map_or(Ok(()), |files| show_image_files(WORK_DIR, &files, plan.uid).map(drop))
 }
 
-/// Puts the image's files under the job's own, in the working directory that has just hidden them.
-fn show_image_files(files: &File, uid: u32) -> io::Result<()> {
-    let [upper, scratch] = ["upper", "scratch"].map(|name| format!("{WORK_DIR}/{name}"));
+fn mount_work_dir(plan: &ShimPlan, at: &str) -> io::Result<()> {
+    // As with the size, only a job that exceeds the limit takes the last inode.
+    let (uid, bytes, inodes) = (plan.uid, plan.order.work_dir_bytes(), limits::FILES_MAX + 1);
+    mount_tmpfs(at, &format!("mode=0700,uid={uid},gid={uid},size={bytes},nr_inodes={inodes}"))
+}
+
+/// Lets the job write to the directory of its image in which it starts. Returns the layer with its changes.
+fn make_image_dir_writable(plan: &ShimPlan) -> io::Result<Option<OwnedFd>> {
+    let Some(dir) = plan.order.image_dir().filter(|_| plan.machine.is_none()) else { return Ok(None) };
+    // The image chooses the path, so it must not lead to another mount, such as /proc with its links to the host.
+    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, ResolveFlags::NO_XDEV);
+    let Ok(files) = openat2(open_dir("/")?, dir, flags, Mode::empty(), resolve | ResolveFlags::IN_ROOT) else {
+        return Ok(None);
+    };
+    let real = std::fs::read_link(format!("/proc/self/fd/{}", files.as_raw_fd()))?;
+    let Some(dir) = real.to_str().filter(|dir| !READ_ONLY_IMAGE_DIRS.contains(dir)) else { return Ok(None) };
+    mount_work_dir(plan, dir)?;
+    show_image_files(dir, &files, plan.uid).map(Some)
+}
+
+/// Puts the image's files under the job's own, in the tmpfs that has just hidden them. Returns the upper layer.
+fn show_image_files(dir: &str, files: &OwnedFd, uid: u32) -> io::Result<OwnedFd> {
+    let [upper, scratch] = ["upper", "scratch"].map(|name| format!("{dir}/{name}"));
     std::fs::create_dir(&upper)?;
     std::fs::create_dir(&scratch)?;
     std::os::unix::fs::chown(&upper, Some(uid), Some(uid))?;
-    let options = format!("lowerdir=/proc/self/fd/{},upperdir={upper},workdir={scratch}", files.as_raw_fd());
-    mount("overlay", WORK_DIR, "overlay", BASE_MOUNT_FLAGS, &*CString::new(options)?).map_err(with_context(WORK_DIR))
+    // The options name descriptors, because the path may contain commas.
+    let (upper, scratch) = (open_dir(&upper)?, open_dir(&scratch)?);
+    let [lower_path, upper_path, scratch_path] =
+        [files, &upper, &scratch].map(|fd| format!("/proc/self/fd/{}", fd.as_raw_fd()));
+    let options = format!("lowerdir={lower_path},upperdir={upper_path},workdir={scratch_path}");
+    mount("overlay", dir, "overlay", BASE_MOUNT_FLAGS, &*CString::new(options)?).map_err(with_context(dir))?;
+    Ok(upper)
 }

@@ -30,8 +30,19 @@ pub(crate) struct TreeCopy<'c> {
     errors: CopyErrors,
 }
 
-/// Messages about the first few files that could not be copied.
-pub(crate) type CopyErrors = Vec<String>;
+/// What a copy has left out.
+#[derive(Debug, Default)]
+pub(crate) struct CopyErrors {
+    /// About the first few files.
+    pub(crate) messages: Vec<String>,
+    /// False if only entries without contents are missing, such as sockets.
+    pub(crate) has_lost_data: bool,
+}
+
+/// True if the file system has no block or no inode left.
+pub(super) fn is_full(dir: impl AsFd) -> bool {
+    fstatvfs(dir).is_ok_and(|disk| disk.f_bavail == 0 || (disk.f_files > 0 && disk.f_favail == 0))
+}
 
 pub(crate) fn is_empty(dir: BorrowedFd<'_>) -> io::Result<bool> {
     let mut entries = Dir::read_from(dir)?;
@@ -55,37 +66,43 @@ pub fn check_free_space(fd: impl AsFd, bytes: u64) -> io::Result<()> {
 }
 
 impl TreeCopy<'_> {
-    /// Copies the contents of a directory, which must be on one file system, into an empty one. Skips entries that
-    /// fail.
-    pub(crate) fn run(owner: u32, from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> CopyErrors {
+    /// Merges the contents of directories, each on one file system, into an empty one. Of two files with one name, the
+    /// first stays. Skips entries that fail.
+    pub(crate) fn run(owner: u32, sources: &[BorrowedFd<'_>], into: BorrowedFd<'_>) -> CopyErrors {
         let mut copy =
-            TreeCopy { owner, into, hard_links: HashMap::new(), hard_link_bytes: 0, errors: CopyErrors::new() };
-        copy.copy_dir(from, into, Path::new(""), 0);
+            TreeCopy { owner, into, hard_links: HashMap::new(), hard_link_bytes: 0, errors: CopyErrors::default() };
+        for from in sources {
+            // Another file system has other inode numbers.
+            copy.hard_links.clear();
+            copy.copy_dir(*from, into, Path::new(""), 0);
+        }
         copy.errors
     }
 
     fn copy_dir(&mut self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, path: &Path, depth: usize) {
         let entries = match Dir::read_from(from) {
             Ok(entries) => entries,
-            Err(error) => return self.record_error(path, error),
+            Err(error) => return self.record_error(path, &error.into()),
         };
         for entry in entries {
             let entry = match entry {
                 Ok(entry) if is_dots(entry.file_name()) => continue,
                 Ok(entry) => entry,
-                Err(error) => return self.record_error(path, error),
+                Err(error) => return self.record_error(path, &error.into()),
             };
             let name = entry.file_name();
             let path = path.join(OsStr::from_bytes(name.to_bytes()));
-            if let Err(reason) = self.copy_entry(from, into, name, &path, depth) {
-                self.record_error(&path, reason);
+            match self.copy_entry(from, into, name, &path, depth) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => self.record_error(&path, &error),
+                _ => {}
             }
         }
     }
 
-    fn record_error(&mut self, path: &Path, reason: impl std::fmt::Display) {
-        if self.errors.len() < limits::COPY_ERRORS_MAX {
-            self.errors.push(format!("{}: {reason}", path.display()));
+    fn record_error(&mut self, path: &Path, error: &io::Error) {
+        self.errors.has_lost_data |= error.kind() != io::ErrorKind::Unsupported;
+        if self.errors.messages.len() < limits::COPY_ERRORS_MAX {
+            self.errors.messages.push(format!("{}: {error}", path.display()));
         }
     }
 
@@ -126,12 +143,17 @@ impl TreeCopy<'_> {
             FileType::Directory => {
                 let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let inner = openat(from, name, flags, Mode::empty())?;
-                mkdirat(into, name, Mode::RWXU)?;
+                match mkdirat(into, name, Mode::RWXU) {
+                    Ok(()) | Err(Errno::EXIST) => {}
+                    Err(error) => return Err(error.into()),
+                }
                 let copy = openat(into, name, flags, Mode::empty())?;
                 self.copy_dir(inner.as_fd(), copy.as_fd(), path, depth + 1);
                 self.set_attributes(&copy, &stat)
             }
-            _ => Err(io::Error::other("not a regular file, directory or link")),
+            // An overlay marks a deleted file like this.
+            FileType::CharacterDevice if stat.st_rdev == 0 => Ok(()),
+            _ => Err(io::Error::new(io::ErrorKind::Unsupported, "not a regular file, directory or link")),
         }
     }
 
@@ -200,9 +222,9 @@ mod tests {
     use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
     use std::path::Path;
 
-    fn copy(from: &Path, into: &Path) -> CopyErrors {
+    fn copy(from: &Path, into: &Path) -> Vec<String> {
         let open = |path| File::open(path).unwrap();
-        TreeCopy::run(rustix::process::getuid().as_raw(), open(from).as_fd(), open(into).as_fd())
+        TreeCopy::run(rustix::process::getuid().as_raw(), &[open(from).as_fd()], open(into).as_fd()).messages
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub(super) mod zygote;
 use super::limits::ERROR_BYTES_MAX;
 use super::plan::{self, EXIT, FAULT, FILES_NEW, SHIM, ShimPlan};
 use super::sandbox;
+use super::sandbox::JobDirs;
 use super::sandbox::cgroup::Cgroup;
 use super::sandbox::exec;
 use super::sandbox::exec::{ExecContext, ExecFailure, exec_job};
@@ -34,18 +35,18 @@ use super::sandbox::fork::SingleThreaded;
 use super::sandbox::prebuilt::Prebuilt;
 use super::sandbox::rootfs::with_context;
 use crate::secrets::read_secrets;
-use crate::{AttemptExit, AttemptOutcome, OutputStream, SAVED_FILES};
+use crate::{AttemptExit, AttemptOutcome, OutputStream, SAVED_FILES, Shortage};
 use blixard_engine_host::process::start_ticks;
 use capped_output::{CappedOutput, OutputFile};
 use event_loop::{MainProcess, ShimLoop, ShimStreams};
-use files::TreeCopy;
+use files::{CopyErrors, TreeCopy};
 use init::ChildReaper;
 use rustix::fs::{Mode, OFlags, fchown, fcntl_setfl, mkdirat, openat, readlinkat, renameat};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid, WaitStatus};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -111,7 +112,7 @@ enum StartResult {
 struct SupervisedJob {
     plan: ShimPlan,
     run_dir: Rc<OwnedFd>,
-    work_dir: OwnedFd,
+    dirs: JobDirs,
     cgroup: Cgroup,
     event_loop: ShimLoop,
     started_ms: u64,
@@ -139,7 +140,7 @@ fn start_job(
     let output = |stream| CappedOutput::new(OutputFile::new(run_dir.clone(), stream), plan.order.output_bytes_max);
     let [out, err] = [OutputStream::Out, OutputStream::Err].map(output);
     let (proc, filter) = (prebuilt.proc.clone(), prebuilt.filter.clone());
-    let work_dir = sandbox::enter(&plan, prebuilt)?;
+    let dirs = sandbox::enter(&plan, prebuilt)?;
     let secrets = secrets.map(File::from).map(read_secrets).transpose()?.unwrap_or_default();
     sandbox::secrets::mount(&plan, &secrets)?;
     let StdioPipes { job: streams, input, out: from_out, err: from_err } =
@@ -165,14 +166,7 @@ fn start_job(
             let job = MainProcess { pid, host_pid: job_host_pid? };
             let event_loop = ShimLoop::new(listener.try_clone()?, children, job, streams, timeout)?;
             let run_dir = run_dir.clone();
-            Ok(StartResult::Started(Box::new(SupervisedJob {
-                plan,
-                run_dir,
-                work_dir,
-                cgroup,
-                event_loop,
-                started_ms,
-            })))
+            Ok(StartResult::Started(Box::new(SupervisedJob { plan, run_dir, dirs, cgroup, event_loop, started_ms })))
         }
         Some(failure) => {
             init::kill_and_reap_all()?;
@@ -261,8 +255,11 @@ impl SupervisedJob {
         let outcome =
             vm_exit.unforced_exit().or(stop_reason).or_else(|| vm_exit.outcome()).unwrap_or_else(|| outcome_of(status));
         let usage = self.cgroup.usage();
-        let mut files_lost =
-            [vm_exit.files_lost, self.check_for_space(), self.set_input_aside(), self.save_files()].concat();
+        // Setting the input aside frees space, so this comes first.
+        let shortage = self.find_full_dir().or(vm_exit.shortage);
+        let mut files_lost = [vm_exit.files_lost, self.describe_shortage(shortage), self.set_input_aside()].concat();
+        let unsaved = self.save_files();
+        files_lost.extend(unsaved.messages);
         if let Err(error) = durable::sync_results(self.run_dir.as_fd()) {
             files_lost.push(format!("the job's output and files may not have reached the disk: {error}"));
         }
@@ -290,41 +287,62 @@ impl SupervisedJob {
             out_truncated,
             err_truncated,
             files_lost,
+            shortage: shortage.or(unsaved.has_lost_data.then_some(Shortage::Saving)),
         })
     }
 
-    /// Many programs do not say that a write has failed, and none names the attribute.
-    fn check_for_space(&self) -> Vec<String> {
-        let is_full = rustix::fs::fstatvfs(&self.work_dir).is_ok_and(|disk| disk.f_bavail == 0);
-        if !is_full || self.plan.machine.is_some() {
+    /// The directories whose files are saved.
+    fn result_dirs(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        [&self.dirs.work].into_iter().chain(&self.dirs.image_changes).map(AsFd::as_fd)
+    }
+
+    /// Many programs do not say that a write has failed, and a pipeline hides the status of those that do. For a job in
+    /// a VM, the working directory has the copy of the guest's.
+    fn find_full_dir(&self) -> Option<Shortage> {
+        if self.result_dirs().any(files::is_full) {
+            return Some(Shortage::WorkDir);
+        }
+        files::is_full(&self.dirs.temp).then_some(Shortage::TempDir)
+    }
+
+    fn describe_shortage(&self, shortage: Option<Shortage>) -> Vec<String> {
+        if shortage != Some(Shortage::WorkDir) || self.plan.machine.is_some() {
             return Vec::new();
         }
-        let disk = blixard_text::size::print(self.plan.order.disk_bytes);
-        vec![format!("its working directory was full, so files may be cut short; raise disk={disk}")]
+        vec!["its working directory was full, so files may be cut short".to_owned()]
     }
 
     /// Leaves only the job's results in the working directory. Returns error messages.
     fn set_input_aside(&self) -> Vec<String> {
-        match unchanged::set_aside(self.run_dir.as_fd(), self.work_dir.as_fd()) {
+        match unchanged::set_aside(self.run_dir.as_fd(), self.dirs.work.as_fd()) {
             Ok(()) => Vec::new(),
             Err(error) => vec![format!("cannot record which files of the input are unchanged: {error}")],
         }
     }
 
-    /// Copies the working directory, which disappears with the mount namespace, into the run directory. Returns error
-    /// messages.
-    fn save_files(&self) -> Vec<String> {
-        let output = files::is_empty(self.work_dir.as_fd()).and_then(|empty| {
-            if empty {
-                return Ok(Vec::new());
+    /// Copies the results, which disappear with the mount namespace, into the run directory.
+    fn save_files(&self) -> CopyErrors {
+        self.try_save_files().unwrap_or_else(|error| CopyErrors {
+            messages: vec![format!("cannot save the job's files: {error}")],
+            has_lost_data: true,
+        })
+    }
+
+    fn try_save_files(&self) -> io::Result<CopyErrors> {
+        let mut sources = Vec::new();
+        for dir in self.result_dirs() {
+            if !files::is_empty(dir)? {
+                sources.push(dir);
             }
-            mkdirat(&self.run_dir, FILES_NEW, Mode::RWXU)?;
-            let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-            let new = openat(&self.run_dir, FILES_NEW, flags, Mode::empty())?;
-            let errors = TreeCopy::run(rustix::process::geteuid().as_raw(), self.work_dir.as_fd(), new.as_fd());
-            renameat(&self.run_dir, FILES_NEW, &self.run_dir, SAVED_FILES)?;
-            Ok(errors)
-        });
-        output.unwrap_or_else(|error| vec![format!("cannot save the job's files: {error}")])
+        }
+        if sources.is_empty() {
+            return Ok(CopyErrors::default());
+        }
+        mkdirat(&self.run_dir, FILES_NEW, Mode::RWXU)?;
+        let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
+        let new = openat(&self.run_dir, FILES_NEW, flags, Mode::empty())?;
+        let errors = TreeCopy::run(rustix::process::geteuid().as_raw(), &sources, new.as_fd());
+        renameat(&self.run_dir, FILES_NEW, &self.run_dir, SAVED_FILES)?;
+        Ok(errors)
     }
 }

@@ -4,7 +4,7 @@
 //! A guest that escapes its VM can write the file too, so it is untrusted: it is read with a size limit and without
 //! following links, and it affects only this job's result.
 
-use crate::AttemptOutcome;
+use crate::{AttemptOutcome, Shortage};
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -44,6 +44,8 @@ pub(crate) struct VmExitReport {
     pub leftover_processes: u32,
     #[serde(default)]
     pub oom_kills: u32,
+    #[serde(default)]
+    pub shortage: Option<Shortage>,
 }
 
 impl VmExitReport {
