@@ -98,6 +98,7 @@ impl Node {
             files_lost: None,
             leftover_processes: 0,
             oom_kills: 0,
+            limit: None,
         };
         self.report_job(job, JobReport::Ended { exit }).await;
     }

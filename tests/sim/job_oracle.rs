@@ -4,8 +4,8 @@
 use crate::attempts::{Attempts, JobBehaviour, token_in};
 use crate::queue_oracle::QueueOracle;
 use blixard::engine::state::{
-    Command, DependencyCondition, Entry, ExitKind, Job, JobId, JobReport, JobSpec, JobState, JobVerb, Node, NodeId,
-    NodeScheduleState, OnLost, QueueVerb, Reply, State,
+    Command, DependencyCondition, Entry, ExitKind, Job, JobExit, JobId, JobReport, JobSpec, JobState, JobVerb, Node,
+    NodeId, NodeScheduleState, OnLost, QueueVerb, Reply, State,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -341,7 +341,7 @@ impl JobOracle {
         let was_active = old.filter(|old| old.is_active());
         if let Some(old) = was_active.filter(|old| !new.is_active() || new.attempt != old.attempt) {
             let failed = reports_on(entry, new.id).any(|report| match report {
-                JobReport::Ended { exit } => exit.how != ExitKind::Code(0),
+                JobReport::Ended { exit } => !is_success(exit),
                 JobReport::Refused { .. } => true,
                 _ => false,
             });
@@ -531,7 +531,7 @@ fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> 
     let reported = |wanted: fn(&JobReport) -> bool| reports_on(entry, job.id).any(wanted);
     let late = record.spec.deadline_ms.is_some_and(|deadline| deadline <= now);
     let justified = match job.state {
-        JobState::Succeeded => reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitKind::Code(0))),
+        JobState::Succeeded => reported(|r| matches!(r, JobReport::Ended { exit } if is_success(exit))),
         JobState::Cancelled => record.cancelled || !job.spec.after.is_empty(),
         JobState::TimedOut => {
             late || reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitKind::TimedOut))
@@ -540,6 +540,10 @@ fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> 
         _ => record.failures + record.losses > 0,
     };
     (!justified).then(|| format!("job {} is {} without a cause: {record:?}", job.id, job.state))
+}
+
+fn is_success(exit: &JobExit) -> bool {
+    exit.how == ExitKind::Code(0) && exit.limit.is_none()
 }
 
 /// Checks that the exit of an attempt is possible for its command.

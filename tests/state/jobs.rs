@@ -7,7 +7,7 @@ use crate::reschedule::{join, submit_from};
 use blixard::engine::state::queue::dispatch::QUEUES_MAX;
 use blixard::engine::state::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
-    Command, Conditions, DependencyCondition, ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport,
+    Command, Conditions, DependencyCondition, ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobLimit, JobReport,
     JobRequest, JobSpec, JobState, JobVerb, NodeChanges, NodeId, NodeVerb, OnLost, Principal, QueueChanges, QueueVerb,
     Reply, Role, State, VmId, VmReport, VmSpec, VmVerb,
 };
@@ -37,6 +37,7 @@ pub fn exit(how: ExitKind) -> JobExit {
         files_lost: None,
         leftover_processes: 0,
         oom_kills: 0,
+        limit: None,
     }
 }
 
@@ -991,6 +992,34 @@ fn job_exit_is_described_in_its_error() {
         cluster.job_report(job, ended(how)).unwrap();
         assert_eq!((how.to_string().as_str(), cluster.expect_job(job).error.as_deref()), (short, Some(message)));
     }
+}
+
+#[test]
+fn a_limit_fails_a_job_its_array_and_its_dependents_despite_exit_code_0() {
+    for limit in [JobLimit::Memory, JobLimit::TempDir, JobLimit::WorkDir, JobLimit::Output, JobLimit::Saving] {
+        let mut cluster = cluster();
+        let array = cluster.create_job(JobSpec { count: Some(1), ..job_spec() });
+        let dependent = cluster.create_job(JobSpec { after: [JobId(array)].into(), ..job_spec() });
+        let retried = cluster.create_job(JobSpec { retries: 1, ..job_spec() });
+        let report = JobReport::Ended { exit: JobExit { limit: Some(limit), ..exit(ExitKind::Code(0)) } };
+        cluster.job_report(array + 1, report.clone()).unwrap();
+        cluster.job_report(retried, report).unwrap();
+        let states = [array + 1, array, dependent, retried].map(|job| cluster.job_state(job));
+        assert_eq!(states, [JobState::Failed, JobState::Failed, JobState::Cancelled, JobState::Pending], "{limit:?}");
+        assert!(cluster.expect_job(array + 1).error.is_some());
+    }
+}
+
+#[test]
+fn why_tells_a_job_that_is_too_large_from_one_that_must_wait() {
+    let mut cluster = cluster();
+    let mut lines = |cpus, memory_bytes| {
+        let job = cluster.create_job(JobSpec { cpus, memory_bytes, ..job_spec() });
+        let why = cluster.state.explain_job(cluster.expect_job(job));
+        (why.starts_with("no node "), why.contains("alpha is too small"))
+    };
+    assert_eq!([lines(64, 64 << 20), lines(1, 1 << 40)], [(true, true); 2]);
+    assert_eq!([lines(4, 64 << 20), lines(4, 64 << 20)], [(false, false); 2]);
 }
 
 #[test]

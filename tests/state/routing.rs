@@ -176,6 +176,15 @@ fn defaults_are_capped_by_the_limits() {
 }
 
 #[test]
+fn the_lines_that_defaults_affect_are_listed() {
+    let table = routes(
+        "memory>=8G -> reject=no\nqueue=default -> max-cpus=1\nqueue= -> queue=a\nisolation=vm -> queue=b\n\
+         labels=ci user=ann -> queue=c\ntimeout>=1h -> reject=no\nqueue!=night -> queue=d\n",
+    );
+    assert_eq!(table.lines_that_see_defaults(), [2, 4, 6]);
+}
+
+#[test]
 fn reject_rule_denies_permission() {
     let table = routes("# x\nuser=mallory -> reject='not you'\n");
     let refused = table.route(&parse_request("user=mallory")).into_result().unwrap_err();
@@ -294,8 +303,14 @@ fn any_request() -> impl Strategy<Value = RouteQuery> {
             disk_bytes: disk.map(|n| u64::from(n) << 30),
             count,
             timeout_ms: timeout.map(|n| u64::from(n) * 60_000),
+            ..RouteQuery::default()
         },
     )
+}
+
+/// No rule can supply a value that a condition would see, so each rule can be tested alone.
+fn any_request_as_given() -> impl Strategy<Value = RouteQuery> {
+    any_request().prop_map(|request| RouteQuery { hides_defaults: true, ..request })
 }
 
 fn any_rules() -> impl Strategy<Value = Vec<String>> {
@@ -331,7 +346,7 @@ proptest! {
     }
 
     #[test]
-    fn first_matching_rule_decides(rules in any_rules(), request in any_request()) {
+    fn first_matching_rule_decides(rules in any_rules(), request in any_request_as_given()) {
         let whole = routes(&rules.join("\n")).route(&request);
         let alone: Vec<RoutingDecision> = rules.iter().map(|rule| routes(rule).route(&request)).collect();
         let first = alone.iter().position(|routed| line_of(routed).is_some());
@@ -346,11 +361,37 @@ proptest! {
     }
 
     #[test]
-    fn rules_after_the_match_have_no_effect(rules in any_rules(), later in any_rules(), request in any_request()) {
+    fn rules_after_the_match_have_no_effect(
+        rules in any_rules(),
+        later in any_rules(),
+        request in any_request_as_given(),
+    ) {
         let table = routes(&rules.join("\n"));
         let before = table.route(&request);
         prop_assume!(line_of(&before).is_some());
         prop_assert_eq!(table.appended(&later.join("\n")).unwrap().route(&request), before);
+    }
+
+    #[test]
+    fn omitting_an_attribute_evades_no_rejection(
+        condition in any_condition().prop_filter("it asks for an omission", |text| !text.ends_with('=')),
+        later in any_rules(),
+        request in any_request(),
+    ) {
+        let guard = routes(&format!("{condition} -> reject=no"));
+        if let RoutingDecision::Accepted(route) = guard.appended(&later.join("\n")).unwrap().route(&request) {
+            let written_out = RouteQuery {
+                queue: request.queue.clone().or(Some(route.queue.clone())),
+                isolation: request.isolation.or(Some(route.isolation)),
+                image: route.image.clone(),
+                cpus: Some(route.cpus_or(1)),
+                memory_bytes: Some(route.memory_bytes_or(256 << 20)),
+                disk_bytes: Some(route.disk_bytes_or(64 << 20)),
+                timeout_ms: route.timeout_ms,
+                ..request
+            };
+            prop_assert_eq!(line_of(&guard.route(&written_out)), None);
+        }
     }
 
     #[test]
@@ -363,7 +404,7 @@ proptest! {
     }
 
     #[test]
-    fn skip_reason_is_a_failed_condition_of_the_rule(rules in any_rules(), request in any_request()) {
+    fn skip_reason_is_a_failed_condition_of_the_rule(rules in any_rules(), request in any_request_as_given()) {
         let table = routes(&rules.join("\n"));
         let matched = line_of(&table.route(&request));
         let text = table.explain(&request);

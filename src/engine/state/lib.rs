@@ -118,7 +118,7 @@ pub use job::eviction::{EvictedJob, JobSummary};
 pub use job::input::{JobInput, TAIL_BYTES_MAX};
 pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSecret, JobSpec, OnLost};
 pub use job::table::Jobs;
-pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
+pub use job::{ExitKind, Job, JobExit, JobLimit, JobState, JobStopReason, RunProgress};
 pub use machine::entry::{Entry, EntryId, Outcome, Principal, Reply};
 pub use machine::{entry, uncommitted};
 pub use network::{AllowRule, PUBLISHED_PORTS_MAX, PortForward, Protocol};

@@ -43,7 +43,8 @@ pub const RULES_SWEEPS: u8 = 27;
 /// the processes that a job has lost, the safe keeping of a sweep's results, rollbacks of a container's settings,
 /// awaited shares, and `builder-image=`.
 pub const RULES_RISKS: u8 = 28;
-/// The end of an upgrade without some nodes.
+/// The end of an upgrade without some nodes, jobs that fail at a limit, `input-id=`, the default timeout of schedules,
+/// and routes that see defaults.
 pub const RULES_SAFE_DEFAULTS: u8 = 29;
 
 /// The oldest rules under which a node serves: those of the last release, which can run beside this one. Older data is
@@ -69,6 +70,12 @@ impl Rules {
     /// Members keep the history database, and backups include it. Readers of stored data need this predicate too.
     pub fn has_archive(self) -> bool {
         self.0 >= RULES_HISTORY
+    }
+
+    /// The conditions of routes see a job's defaults. The log can hold the limit that an attempt has reached, the
+    /// defaults that a node has filled in, and `input-id=`.
+    pub fn has_safe_job_defaults(self) -> bool {
+        self.0 >= RULES_SAFE_DEFAULTS
     }
 }
 

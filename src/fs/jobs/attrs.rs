@@ -14,6 +14,17 @@ pub(crate) const ATTRIBUTES: &[&str] = JobSpec::ATTRIBUTES.names().as_slice();
 /// The context name of `explain`, which needs no command.
 pub(super) const EXPLAIN: &str = "explain";
 
+const DAY_MS: u64 = 86_400_000;
+/// The default `keep=` of a user's job outlasts a long weekend. Schedules and guests create too many jobs for that.
+const USER_KEEP_MS: u64 = 7 * DAY_MS;
+/// The bounds of a schedule's default `timeout=`. A run may take longer than a short interval without hanging.
+const RUN_TIMEOUT_MS_MIN: u64 = DAY_MS;
+const RUN_TIMEOUT_MS_MAX: u64 = 30 * DAY_MS;
+/// Enough runs to find the shortest interval of a weekly pattern.
+const SAMPLED_RUNS: usize = 8;
+/// A SHA-512 in hexadecimal fits. A schedule stores the text.
+const INPUT_ID_BYTES_MAX: usize = 128;
+
 /// The usage text of `jobs/new`.
 pub(crate) fn usage(_state: &State) -> String {
     let header = "# Write attr=value here, one job per line; read its number back from the same open file.\n";
@@ -23,10 +34,19 @@ pub(crate) fn usage(_state: &State) -> String {
 /// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], mode: OpenMode) -> Result<Command, Refusal> {
     let mut job_request = parse_job_request(request, attrs, mode, "a new job")?;
+    let value = |name: &str| attrs.iter().find(|attr| attr.key == name).and_then(|attr| attr.value.clone());
+    let key = value("id");
+    if key.is_some() {
+        job_request.input_id = value("input-id");
+    }
+    // A key does not cover a default, and older rules cannot tell one from a given value.
+    let may_fill_keep = key.is_none() || request.state.rules().has_safe_job_defaults();
     if let Some(parent) = Guest::named(&request.caller.user) {
         parent.shrink_job_defaults(request.state, &mut job_request)?;
+    } else if value("keep").is_none() && job_request.spec.schedule.is_none() && may_fill_keep {
+        job_request.spec.keep_ms = USER_KEEP_MS;
+        job_request.has_default_keep = key.is_some();
     }
-    let key = attrs.iter().find(|attr| attr.key == "id").and_then(|attr| attr.value.clone());
     Ok(Command::JobNew { request: Box::new(job_request), key })
 }
 
@@ -62,7 +82,26 @@ pub(crate) fn parse_job_request(
     if !job.input_given && mode.read && is_single {
         job.spec.input = InputMode::Open;
     }
+    if job.timeout_ms.is_none() && request.state.rules().has_safe_job_defaults() {
+        job.default_timeout_ms = job.spec.schedule.as_deref().map(|schedule| run_timeout_ms(schedule, now_ms));
+    }
+    attributes.parsed("input-id", check_input_id)?;
     Ok(job)
+}
+
+/// The schedule's shortest interval, within bounds, so that only a run that delays the next one times out.
+fn run_timeout_ms(schedule: &JobSchedule, now_ms: u64) -> u64 {
+    let runs = std::iter::successors(schedule.next_after(now_ms), |ms| schedule.next_after(*ms));
+    let runs: Vec<u64> = runs.take(SAMPLED_RUNS).collect();
+    let intervals = runs.iter().zip(runs.iter().skip(1)).map(|(run, next)| next.saturating_sub(*run));
+    intervals.min().unwrap_or(RUN_TIMEOUT_MS_MAX).clamp(RUN_TIMEOUT_MS_MIN, RUN_TIMEOUT_MS_MAX)
+}
+
+fn check_input_id(text: &str) -> Result<(), Refusal> {
+    if text.is_empty() || text.len() > INPUT_ID_BYTES_MAX {
+        return Err(Refusal::invalid(format!("invalid value: it must be 1 to {INPUT_ID_BYTES_MAX} bytes long")));
+    }
+    Ok(())
 }
 
 /// Checks that exactly one of `cmd=` and `argv=` is given.

@@ -12,6 +12,7 @@ pub(super) fn warning(job: &Job) -> Option<String> {
             processes(exit.leftover_processes)
         ));
     }
+    // Since rules 29, such a job fails.
     if exit.out_of_memory {
         // An older guest agent does not count them.
         let killed = if exit.oom_kills == 0 { "a process".to_owned() } else { processes(exit.oom_kills) };

@@ -50,9 +50,8 @@ impl ExplainHandle {
                 super::attrs::EXPLAIN,
             )
             .map_err(|refusal| typography::explain(refusal, attributes))?;
-            text.push_str(
-                &state.routes.explain_with_queues(&state.queues, &job_request.route_query(&self.open.caller.user)),
-            );
+            let query = job_request.route_query(&self.open.caller.user, state.rules());
+            text.push_str(&state.routes.explain_with_queues(&state.queues, &query));
         }
         Ok(text)
     }

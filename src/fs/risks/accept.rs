@@ -8,6 +8,8 @@ use blixard_text::attrs::shown;
 use blixard_text::{Code, Refusal, unknown};
 
 const ATTRIBUTES: &[&str] = &["name", "vm", "volume", "plan", "hook", "job", "hostdev"];
+/// Risks that a safe default has replaced. A script that accepts one keeps working.
+const RETIRED_RISKS: &[&str] = &["route-evaded"];
 
 pub(crate) static VERBS: &[Verb] = &[
     Verb {
@@ -28,6 +30,9 @@ fn command(request: &RequestContext<'_>, attributes: &Attributes<'_>, is_accepte
     let Some(name) = attributes.text("name") else {
         return Err(Refusal::invalid("invalid line: name= is missing; give the risk's name, from the first column"));
     };
+    if RETIRED_RISKS.contains(&name) {
+        return Ok(Command::Risk { name: name.to_owned(), subject: None, is_accepted: false });
+    }
     let Some(risk) = RISKS.iter().find(|risk| risk.name == name) else {
         return Err(unknown("risk", name, &Vec::from_iter(RISKS.iter().map(|risk| risk.name))));
     };

@@ -21,7 +21,7 @@ pub(super) const SUBJECTS: &[(&str, &str, &str)] = &[
     ("vms", "Lifecycle", "restart grace after protect expires expire-volumes"),
     ("vms", "Tags and note", "tags note"),
     ("jobs", "General", "cmd queue isolation cpus memory timeout retries"),
-    ("jobs", "Program", "argv env secret in image vm entrypoint user workdir"),
+    ("jobs", "Program", "argv env secret in input-id image vm entrypoint user workdir"),
     ("jobs", "Limits", "disk output network egress tree grace keep"),
     ("jobs", "Schedule", "at deadline every missed overlap count running-max after when backoff on-lost"),
     ("jobs", "Placement", "node need labels priority"),

@@ -161,10 +161,6 @@ pub static LOSSES: &[Loss] = &[
 
     notice("job-without-node", jobs::unmet_constraints,
         "no node has a job's `node=` or a label of its `need=`"),
-    notice("job-already-ended", jobs::repeated_key,
-        "a repeated `id=` returns a job or a schedule that has ended"),
-    notice("job-outside-work", jobs::own_working_directory,
-        "a job starts in its image's `WORKDIR`, whose files are not kept"),
     notice("password-in-command", jobs::password_in_command,
         "the command of a job or a container has a password that other users can read"),
 

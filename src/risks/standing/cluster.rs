@@ -40,17 +40,6 @@ pub(super) fn unexported_key(state: &State) -> Option<Warning> {
     ))
 }
 
-pub(super) fn evaded_route(state: &State) -> Option<Warning> {
-    let line = state.routes.evaded_rejection()?;
-    Some(Warning::new(
-        format!(
-            "line {line} of jobs/routes rejects only the jobs that give isolation=process, and a job without \
-             isolation= still runs on the host's kernel"
-        ),
-        "use the action allow-isolation=vm instead",
-    ))
-}
-
 /// Each node takes an address of an overlay pool.
 pub(super) fn full_overlay(state: &State) -> Option<Warning> {
     let mut full = Vec::new();

@@ -9,8 +9,9 @@ const DELAY_MS_MAX: u64 = 3_600_000;
 const FAILED_RUNS_MIN: u32 = 2;
 
 pub(super) fn blocked(state: &State, job: &Job) -> Option<Warning> {
-    // A timeout ends the run without the user.
-    if job.state.is_final() || job.spec.timeout_ms.is_some() {
+    // A timeout that the user or a route has chosen ends the run in time. The default may take a day.
+    let default_timeout_ms = job.runs.as_ref()?.request.default_timeout_ms;
+    if job.state.is_final() || job.spec.timeout_ms != default_timeout_ms {
         return None;
     }
     let run = state.blocking_run(job)?;
@@ -22,7 +23,7 @@ pub(super) fn blocked(state: &State, job: &Job) -> Option<Warning> {
     }
     Some(Warning::new(
         format!("no further run starts, because job {run} has not ended"),
-        format!("run 'blixard cancel {run}' if it hangs; a schedule with timeout= does that itself"),
+        format!("run 'blixard cancel {run}' if it hangs; a schedule with a short timeout= does that itself"),
     ))
 }
 

@@ -16,8 +16,6 @@ pub static RISKS: &[Risk] = &[
         "the cluster has `private=no`"),
     risk("key-unexported", Check::Cluster(cluster::unexported_key),
         "a key that protects a secret or an OpenTofu state has never been exported"),
-    risk("route-evaded", Check::Cluster(cluster::evaded_route),
-        "a route rejects `isolation=process`, and a job without `isolation=` still gets that"),
     risk("overlay-full", Check::Cluster(cluster::full_overlay),
         "an overlay pool has no address left for a new node"),
     risk("storage-partly-shared", Check::Cluster(cluster::partly_shared_storage),
@@ -147,7 +145,7 @@ pub static RISKS: &[Risk] = &[
         "the hook has given up on messages"),
 
     risk("schedule-blocked", Check::Job(schedules::blocked),
-        "a run without a timeout has delayed the next by an hour, or by a whole period"),
+        "a run without a timeout of its own has delayed the next by an hour, or by a whole period"),
     risk("schedule-failing", Check::Job(schedules::failing),
         "the schedule's last two runs have failed, or its only one"),
 

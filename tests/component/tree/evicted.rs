@@ -26,6 +26,7 @@ impl Cluster {
             files_lost: None,
             leftover_processes: 0,
             oom_kills: 0,
+            limit: None,
         };
         let (job, attempt) = (JobId(id), self.engine.state().jobs.get(JobId(id)).unwrap().attempt);
         for report in [JobReport::Started { pid: 7, adapter: "process".to_owned() }, JobReport::Ended { exit }] {

@@ -2,6 +2,7 @@
 
 use super::harness::{Cluster, blocks, read_all, read_next, resolve, write};
 use crate::support::wait::TEST_TIMEOUT;
+use blixard::engine::state::rules::RULES_RISKS;
 use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
 use blixard::fs::tree::{Caller, Handle, OpenMode, StreamRequest, Tree};
 use blixard::text::Code;
@@ -32,6 +33,7 @@ fn ended(mode: ExitKind) -> JobReport {
         files_lost: None,
         leftover_processes: 0,
         oom_kills: 0,
+        limit: None,
     };
     JobReport::Ended { exit }
 }
@@ -192,6 +194,71 @@ async fn job_spec_round_trips() {
     );
     assert_eq!(cluster.read("jobs/2/why").await, "waiting for job 1\nwaiting until 2029-01-01T00:00:00.000Z\n");
     assert_eq!(cluster.engine.state().jobs.get(JobId(4)).unwrap().state, JobState::Assigned);
+}
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// Submits a job, and returns the `keep=` and the `timeout=` of the newest one.
+async fn keep_and_timeout(cluster: &Cluster, attributes: &str) -> (u64, Option<u64>) {
+    cluster.write("jobs/new", &format!("cmd=true {attributes}\n")).await.unwrap();
+    let spec = cluster.engine.state().jobs.iter().next_back().unwrap().spec.clone();
+    (spec.keep_ms, spec.timeout_ms)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_users_job_is_kept_for_a_week_and_a_schedule_has_a_timeout() {
+    let cluster = Cluster::new().await;
+    let routes = "labels=capped -> max-timeout=1h\nlabels=long -> default-timeout=2d\nlabels=roomy -> max-timeout=9d\n";
+    cluster.write("jobs/routes", routes).await.unwrap();
+    let cases = [
+        ("", 7 * DAY_MS, None),
+        ("id=k", 7 * DAY_MS, None),
+        ("count=2", 7 * DAY_MS, None),
+        ("keep=1d", DAY_MS, None),
+        ("every=1m", DAY_MS, Some(DAY_MS)),
+        ("every='0 2 * * 1,4'", DAY_MS, Some(3 * DAY_MS)),
+        ("every=100d", DAY_MS, Some(30 * DAY_MS)),
+        ("every=1m timeout=2d", DAY_MS, Some(2 * DAY_MS)),
+        ("every=1m labels=capped", DAY_MS, Some(HOUR_MS)),
+        ("every=1m labels=long", DAY_MS, Some(2 * DAY_MS)),
+        ("every=1m labels=roomy", DAY_MS, Some(DAY_MS)),
+    ];
+    for (attributes, keep_ms, timeout_ms) in cases {
+        assert_eq!(keep_and_timeout(&cluster, attributes).await, (keep_ms, timeout_ms), "{attributes}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_releases_rules_keep_their_decisions() {
+    let cluster = Cluster::with_rules(RULES_RISKS).await;
+    cluster.write("jobs/routes", "timeout>=1h -> reject=no\n").await.unwrap();
+    assert_eq!(keep_and_timeout(&cluster, "every=1m").await, (DAY_MS, None));
+    assert_eq!(keep_and_timeout(&cluster, "id=k").await, (DAY_MS, None));
+    assert_eq!(keep_and_timeout(&cluster, "").await, (7 * DAY_MS, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_covers_the_input_but_not_the_nodes_defaults() {
+    let cluster = Cluster::new().await;
+    let submit = async |attributes: &str| {
+        cluster.write("jobs/new", &format!("cmd=true {attributes}\n")).await.map_err(|refusal| refusal.code)
+    };
+    for _ in 0..2 {
+        assert_eq!(submit("id=a in=files input-id=1").await, Ok(()));
+    }
+    assert_eq!(submit("id=a in=files input-id=2").await, Err(Code::Exists));
+    assert_eq!(submit("id=b in=files input-id=").await, Err(Code::Invalid));
+    // The last release stores this request for a line without keep= and input-id=.
+    assert_eq!(submit("id=old in=files keep=1d").await, Ok(()));
+    assert_eq!(submit("id=old in=files input-id=1").await, Ok(()));
+    assert_eq!(cluster.engine.state().jobs.iter().count(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retired_risk_can_still_be_accepted() {
+    let cluster = Cluster::new().await;
+    cluster.write("risks/ctl", "accept name=route-evaded\n").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

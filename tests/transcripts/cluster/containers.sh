@@ -6,24 +6,40 @@ ready
 # Jobs get the image's variables, directory and entry point, and in a VM its user.
 $ run() { blixard run "$@" node=beta memory=160M --follow; }; files=$SCRATCH/build/files
 $ run 'echo $GREETING $PWD $(cat index.html $WORD); id; touch new; echo result >/work/out' image=app secret=WORD:word:file
-blixard: warning: the job starts in /srv, the WORKDIR of app...
 good day /srv hello hidden
 uid=1000(app) gid=1001 groups=7(logs)
 $ blixard cat jobs/1/get | tar -xO; run 'cat in >/dev/stdout' image=app --files $files
 result
 input
 $ run 'echo $GREETING $PWD $(cat index.html $WORD); ls /usr/bin' image=app isolation=process secret=WORD:word:file
-blixard: warning: the job starts in /srv, the WORKDIR of app...
 good day /srv hello hidden
 busybox
 sh
 $ run 'cat in' image=app isolation=process --files $files; run '' image=once isolation=process
 input
-blixard: warning: the job starts in /srv, the WORKDIR of once...
 /srv
 $ job=$(blixard new jobs image=app isolation=process in=none argv=$'cat\nindex.html'); blixard logs -f $job
-blixard: warning: the job starts in /srv, the WORKDIR of app...
 hello
+
+# The new files of the image's working directory are results, beside those in /work, and count against disk=.
+$ make='mkdir -p a /work/a; echo 1 >a/new; echo 2 >/work/a/own; echo 3 >both; echo 4 >/work/both; ln -s a link'
+$ results() { job=$(blixard run "$@" image=app node=beta memory=160M); cat jobs/$job/wait; tar -t <jobs/$job/results | sort | xargs; }
+$ results "$make; rm index.html" user=root; tar -xO both <jobs/$job/results
+succeeded
+a a/new a/own both link
+4
+$ results "$make" isolation=process; tar -xO both <jobs/$job/results
+succeeded
+a a/new a/own both link
+4
+$ results 'echo 1 >new; echo 2 >/tmp/scratch' user=root workdir=/
+succeeded
+new
+$ for level in vm process; do results 'head -c 2000000 /dev/zero >big; true' disk=1M isolation=$level; done
+failed
+big
+failed
+big
 
 # A VM runs the entry point, and keeps its changes on its disk.
 $ blixard launch app site memory=160M disk=200M >/dev/null 2>&1; page() { eventually guest site "wget -qO- 127.0.0.1 | grep $1"; }

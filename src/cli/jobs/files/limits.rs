@@ -161,7 +161,8 @@ impl std::error::Error for TooLarge {}
 mod tests {
     use super::*;
     use blixard_engine_state::job::stored_input;
-    use blixard_engine_state::{Isolation, JobRequest, JobSpec, Routes};
+    use blixard_engine_state::route::RouteQuery;
+    use blixard_engine_state::{Isolation, JobSpec, Routes};
 
     #[test]
     fn the_limits_are_those_of_the_node() {
@@ -173,7 +174,7 @@ mod tests {
     #[test]
     fn only_the_sandbox_limits_the_number_of_files_and_an_existing_vm_limits_nothing() {
         let limits = |isolation| {
-            let query = JobRequest { isolation: Some(isolation), ..JobRequest::default() }.route_query("ann");
+            let query = RouteQuery { isolation: Some(isolation), ..RouteQuery::default() };
             limits_of_route(&Routes::default().explain(&query))
         };
         let disk = Limit::Disk { bytes: 64 << 20, route_max: None };

@@ -2,8 +2,8 @@
 
 use blixard_client::{Cluster, Error, view};
 use blixard_engine_host::net::checks::{Check, Finding};
-use blixard_engine_state::ENTRY_FORMAT;
 use blixard_engine_state::vm::device::LAYOUT_LATEST;
+use blixard_engine_state::{ENTRY_FORMAT, Routes};
 use serde_json::Value;
 
 const CHECK: Check = Check("upgrade");
@@ -16,6 +16,7 @@ struct ClusterFacts {
     nodes: Vec<view::Node>,
     pools: Vec<view::Pool>,
     vms: Vec<view::Vm>,
+    routes: String,
 }
 
 pub(super) async fn check(client: &Cluster) -> Vec<Finding> {
@@ -33,6 +34,7 @@ async fn gather(client: &Cluster) -> Result<ClusterFacts, Error> {
         nodes: client.list("nodes").await?,
         pools: client.list("ipam").await?,
         vms: client.vms().await?,
+        routes: String::from_utf8_lossy(&client.read("jobs/routes").await?).into_owned(),
     })
 }
 
@@ -42,12 +44,15 @@ fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     if let Some(names) = listed(old_nodes.map(|node| node.name.clone())) {
         // The cluster may refuse the other steps until then.
         let detail = format!("new features are not available while these nodes run an older release: {names}");
-        return vec![CHECK.warning(detail, "upgrade and restart them one at a time, and run this command again")];
+        let upgrade = CHECK.warning(detail, "upgrade and restart them one at a time, and run this command again");
+        // The routes change their meaning with the last node's upgrade.
+        return [upgrade].into_iter().chain(wider_routes(&facts.routes)).collect();
     }
     let mut steps = settings(&facts.status);
     steps.extend(local_pools(facts));
     steps.extend(old_hardware(&facts.vms));
     steps.extend(old_guests(facts));
+    steps.extend(wider_routes(&facts.routes));
     CHECK.all(steps, &format!("the rules are {}, and nothing is left to do", facts.status.rules))
 }
 
@@ -106,6 +111,14 @@ fn old_guests(facts: &ClusterFacts) -> Option<Finding> {
     Some(CHECK.warning(detail, "blixard restart VM"))
 }
 
+fn wider_routes(text: &str) -> Option<Finding> {
+    let routes = Routes::default().replaced(text).ok()?;
+    let lines = listed(routes.lines_that_see_defaults().iter().map(u32::to_string))?;
+    Some(CHECK.info(format!(
+        "from 0.8.0 on, these lines of jobs/routes also test the default of an attribute that a job omits: {lines}"
+    )))
+}
+
 fn optional(detail: &str, step: &str) -> Finding {
     CHECK.info(format!("{detail}; to change that: {step}"))
 }
@@ -162,6 +175,15 @@ mod tests {
         assert!(pools.detail.contains(": old; "), "{pools:?}");
         assert!(hardware.detail.contains(": first, uefi; "), "{hardware:?}");
         assert!(guests.detail.ends_with(": first"), "{guests:?}");
+    }
+
+    #[test]
+    fn routes_that_see_defaults_are_listed_during_the_upgrade_and_after_it() {
+        for formats in [[ENTRY_FORMAT, ENTRY_FORMAT - 1], [ENTRY_FORMAT; 2]] {
+            let routes = "memory>=8G -> reject=no\ntimeout>=1h -> reject=no\n".to_owned();
+            let findings = judge(&ClusterFacts { routes, ..cluster(formats) });
+            assert!(findings.last().unwrap().detail.ends_with(": 2"), "{findings:?}");
+        }
     }
 
     #[test]

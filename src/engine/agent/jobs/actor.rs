@@ -7,11 +7,11 @@ use super::input::FeedError;
 use super::{JobsShared, RunningGuard, environment};
 use blixard_engine_adapters::JobEgress;
 use blixard_engine_adapters::registry::{AdapterRegistry, StartedAttempt};
-use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
+use blixard_engine_adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, Shortage, vm};
 use blixard_engine_host::files::is_out_of_descriptors;
 use blixard_engine_state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
 use blixard_engine_state::{
-    ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState, JobSummary,
+    ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobLimit, JobReport, JobSpec, JobState, JobSummary,
 };
 use blixard_guest::container::ContainerConfig;
 use blixard_guest::trust;
@@ -227,6 +227,7 @@ impl JobActor {
             env.retain(|(name, _)| !trust::is_variable(name));
         }
         env.extend(variables.env);
+        env.extend(config.as_ref().and_then(|image| environment::workdir_variable(spec, image)));
         Ok(AttemptSpec {
             job: self.id.0,
             attempt: job.attempt,
@@ -297,11 +298,11 @@ impl JobActor {
         // The start is always reported before the exit, however short the run.
         let start_unreported =
             self.shared.engine.state().jobs.get(self.id).is_some_and(|job| job.state == JobState::Assigned);
-        let last = self.final_report(exit, input_failure.get());
+        let last = self.final_report(&job.spec, exit, input_failure.get());
         self.report_all(number, start_unreported.then(started).into_iter().chain([last]).collect()).await
     }
 
-    fn final_report(&self, exit: AttemptExit, input_failure: Option<&JobReport>) -> JobReport {
+    fn final_report(&self, spec: &JobSpec, exit: AttemptExit, input_failure: Option<&JobReport>) -> JobReport {
         if let Some(report) = input_failure.filter(|_| exit.outcome == AttemptOutcome::Cancelled) {
             return report.clone();
         }
@@ -309,7 +310,9 @@ impl JobActor {
             // A previous run cancelled it, because it did not confirm its start in time.
             return JobReport::Lost { message: "its node killed it, not knowing whether it had started".to_owned() };
         }
-        exit_report(exit)
+        // A node of the last release could not read the limit.
+        let limit = reached_limit(spec, &exit).filter(|_| self.shared.engine.state().rules().has_safe_job_defaults());
+        exit_report(exit, limit)
     }
 
     fn is_cancel_requested(&self) -> bool {
@@ -377,7 +380,30 @@ pub(super) async fn remove_attempts(adapters: &AdapterRegistry, job: JobId, keep
     Ok(())
 }
 
-fn exit_report(exit: AttemptExit) -> JobReport {
+/// The first limit that has killed or cut something, apart from an `output=` that the user has chosen.
+fn reached_limit(spec: &JobSpec, exit: &AttemptExit) -> Option<JobLimit> {
+    if exit.out_of_memory {
+        return Some(JobLimit::Memory);
+    }
+    match exit.shortage {
+        Some(Shortage::WorkDir) => return Some(JobLimit::WorkDir),
+        Some(Shortage::TempDir) => return Some(JobLimit::TempDir),
+        Some(Shortage::Saving) => return Some(JobLimit::Saving),
+        None => {}
+    }
+    for (is_cut, bytes) in [(exit.out_truncated, exit.out_bytes), (exit.err_truncated, exit.err_bytes)] {
+        // Only a full disk of the host cuts output below its limit.
+        if is_cut && bytes <= spec.output_bytes {
+            return Some(JobLimit::Saving);
+        }
+        if is_cut && !spec.has_own_output_limit() {
+            return Some(JobLimit::Output);
+        }
+    }
+    None
+}
+
+fn exit_report(exit: AttemptExit, limit: Option<JobLimit>) -> JobReport {
     let how = match exit.outcome {
         AttemptOutcome::Code(code) => ExitKind::Code(code),
         AttemptOutcome::Signal(signal) => ExitKind::Signal(signal),
@@ -400,6 +426,7 @@ fn exit_report(exit: AttemptExit) -> JobReport {
             files_lost: lost_files_message(&exit.files_lost),
             leftover_processes: exit.leftover_processes,
             oom_kills: exit.oom_kills,
+            limit,
         },
     }
 }

@@ -8,6 +8,7 @@ use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::vm::usable_secrets;
 use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
 use blixard_guest::container::ContainerConfig;
+use blixard_guest::exec_protocol::WORKDIR_VARIABLE;
 use blixard_text::size;
 use blixard_util::blocking;
 
@@ -96,6 +97,14 @@ pub(super) async fn variables(shared: &JobsShared, job: &Job) -> Result<Variable
     secrets.retain(|secret| !is_own(&secret.variable));
     all.secrets.extend(open_secrets(store, &vm.owner, &secrets).await?);
     Ok(all)
+}
+
+/// Names the directory of the image in which the command starts, so that its new files are saved. None if the command
+/// starts in the job's own directory.
+pub(super) fn workdir_variable(spec: &JobSpec, image: &ContainerConfig) -> Option<(String, String)> {
+    let own = &spec.extras.process.dir;
+    let dir = if own.is_empty() && spec.input != InputMode::Files { &image.dir } else { own };
+    (!dir.is_empty()).then(|| (WORKDIR_VARIABLE.to_owned(), dir.clone()))
 }
 
 /// With `in=files`, the command first unpacks the input with the tar(1) of the job's environment, and stays there.

@@ -29,6 +29,13 @@ impl Command {
         match self {
             Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
             Command::RaiseRules { .. } => RULES_SAFE_DEFAULTS,
+            Command::JobReport { report: JobReport::Ended { exit }, .. } if exit.limit.is_some() => RULES_SAFE_DEFAULTS,
+            Command::RecallJob(job)
+                if job.exit.as_ref().is_some_and(|exit| exit.limit.is_some())
+                    || job.runs.as_ref().is_some_and(|runs| runs.request.since() == RULES_SAFE_DEFAULTS) =>
+            {
+                RULES_SAFE_DEFAULTS
+            }
             Command::Risk { .. }
             | Command::Node { verb: NodeVerb::UndrainAndReturn, .. }
             | Command::ClusterKey { verb: KeyVerb::Exported { .. } }

@@ -178,6 +178,7 @@ impl fmt::Display for Command {
             Command::NodeSet { node, changes, conditions } => write!(f, "node {node} set{changes}{conditions}"),
             Command::JobNew { request, key } => {
                 write!(f, "jobs/new {request}")?;
+                quoted_attr(f, "input-id", request.input_id.as_deref())?;
                 quoted_attr(f, "id", key.as_deref())
             }
             Command::Job { job, verb, conditions } => write!(f, "jobs/{job} {verb}{conditions}"),

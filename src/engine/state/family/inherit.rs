@@ -46,10 +46,10 @@ impl Guest {
     }
 
     /// Asks for this guest's size wherever the job's default, built in or from its route, would exceed it. The other
-    /// values stay open, because routes match on what a request gives.
+    /// values stay open, for the route to fill.
     pub fn shrink_job_defaults(self, state: &State, request: &mut JobRequest) -> Result<(), Refusal> {
         let own = limits(state, self)?;
-        let query = request.route_query(state.account_of(&self.to_string()));
+        let query = request.route_query(state.account_of(&self.to_string()), state.rules());
         let Ok(route) = state.routes.route(&query).into_result() else {
             // `apply` refuses the job, after it has checked the guest's rights.
             return Ok(());

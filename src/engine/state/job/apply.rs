@@ -30,7 +30,7 @@ use std::sync::Arc;
 pub(crate) fn create_job(tx: &mut Transaction<'_>, request: &JobRequest) -> Result<Reply, Refusal> {
     let now = tx.cx.now;
     let user = &*tx.account();
-    let route = tx.state.routes.route(&request.route_query(user)).into_result()?;
+    let route = tx.state.routes.route(&request.route_query(user, tx.rules())).into_result()?;
     let mut spec = request.routed(&route);
     if let Some(parent) = tx.guest() {
         spec = inherit::job(tx.state, parent, spec)?;

@@ -1,7 +1,8 @@
 //! The transitions that follow from the outcome of an attempt, including retries and their backoff.
 
 use super::{BACKOFF_MAX_MS, JobChange, LOSSES_MAX, final_state_for};
-use crate::{EventKind, ExitKind, Job, JobReport, JobState, JobStopReason, OnLost};
+use crate::{EventKind, ExitKind, Job, JobExit, JobLimit, JobReport, JobSpec, JobState, JobStopReason, OnLost};
+use blixard_text::size;
 use blixard_util::clock::HybridTime;
 use blixard_util::mutants::{Mutant, injected};
 use std::sync::Arc;
@@ -23,9 +24,9 @@ impl Job {
             JobReport::Ended { exit } => {
                 self.exit = Some(Arc::new(exit.clone()));
                 match exit.how {
-                    ExitKind::Code(0) => self.finish(JobState::Succeeded),
+                    ExitKind::Code(0) if exit.limit.is_none() => self.finish(JobState::Succeeded),
                     ExitKind::TimedOut => self.fail("it exceeded its timeout", JobState::TimedOut, now, seed),
-                    how => self.fail(&exit_message(how, exit.out_of_memory), JobState::Failed, now, seed),
+                    _ => self.fail(&exit_message(&self.spec, exit), JobState::Failed, now, seed),
                 }
             }
             JobReport::Refused { message, may_retry: true } => self.fail(message, JobState::Failed, now, seed),
@@ -105,13 +106,38 @@ impl Job {
     }
 }
 
-fn exit_message(how: ExitKind, out_of_memory: bool) -> String {
-    let memory = if out_of_memory { ": it exceeded the limit set by memory=" } else { "" };
-    match how {
-        ExitKind::Code(code) => format!("it exited with code {code}{memory}"),
-        ExitKind::Signal(signal) => format!("it was killed by signal {signal}{memory}"),
+fn exit_message(spec: &JobSpec, exit: &JobExit) -> String {
+    let cause = match exit.limit {
+        Some(limit) if exit.how == ExitKind::Code(0) => return limit_message(spec, exit, limit),
+        _ if exit.out_of_memory => ": it exceeded the limit set by memory=".to_owned(),
+        Some(limit) => format!(", and {}", limit_message(spec, exit, limit)),
+        None => String::new(),
+    };
+    match exit.how {
+        ExitKind::Code(code) => format!("it exited with code {code}{cause}"),
+        ExitKind::Signal(signal) => format!("it was killed by signal {signal}{cause}"),
         ExitKind::TimedOut => "it exceeded its timeout".to_owned(),
         ExitKind::Ended => "it was stopped".to_owned(),
+    }
+}
+
+fn limit_message(spec: &JobSpec, exit: &JobExit, limit: JobLimit) -> String {
+    let (memory, disk) = (size::print(spec.memory_bytes), size::print(spec.disk_bytes));
+    match limit {
+        JobLimit::Memory if spec.vm.is_some() => {
+            "its VM killed a process for lack of memory; raise the VM's memory=".to_owned()
+        }
+        JobLimit::Memory => format!("the memory limit killed one of its processes; raise memory={memory}"),
+        JobLimit::TempDir => format!("its files outside /work filled their share of memory; raise memory={memory}"),
+        JobLimit::WorkDir => format!("its working directory was full; raise disk={disk}"),
+        JobLimit::Output => {
+            let needed_mib = exit.out_bytes.max(exit.err_bytes).div_ceil(1 << 20);
+            format!(
+                "its output was cut at the default of {}; it needs output={needed_mib}M",
+                size::print(spec.output_bytes)
+            )
+        }
+        JobLimit::Saving => "its node could not save all of its output and files".to_owned(),
     }
 }
 

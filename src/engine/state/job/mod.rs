@@ -83,7 +83,7 @@ words!(
         /// Assigned to a node, which has yet to start it.
         Assigned = "assigned",
         Running = "running",
-        /// Exited with code 0.
+        /// Exited with code 0, and no limit killed or cut anything.
         Succeeded = "succeeded",
         /// Failed and was not retried.
         Failed = "failed",
@@ -143,6 +143,21 @@ impl std::fmt::Display for ExitKind {
     }
 }
 
+/// A limit that has killed or cut a part of an attempt. The attempt then fails, whatever its exit code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobLimit {
+    /// The kernel has killed one of its processes.
+    Memory,
+    /// `/tmp` was full.
+    TempDir,
+    /// Its working directory was full.
+    WorkDir,
+    /// It wrote more than the default `output=`.
+    Output,
+    /// Its node could not save all of its output or files.
+    Saving,
+}
+
 /// The result of an attempt. Times are from its node's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobExit {
@@ -168,6 +183,8 @@ pub struct JobExit {
     /// The processes that the kernel killed for exceeding the memory limit; 0 if unknown.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub oom_kills: u32,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub limit: Option<JobLimit>,
 }
 
 impl JobExit {

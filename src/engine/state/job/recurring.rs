@@ -156,7 +156,7 @@ pub(crate) fn create_due_runs(
 
 /// Creates one run, routed by the current rules.
 fn create_run(tx: &mut Transaction<'_>, parent: &Job, request: &JobRequest, for_ms: u64) -> Result<JobId, Refusal> {
-    let route = tx.state.routes.route(&request.route_query(&parent.owner)).into_result()?;
+    let route = tx.state.routes.route(&request.route_query(&parent.owner, tx.rules())).into_result()?;
     let (argv, env) = (parent.spec.argv.clone(), parent.spec.env.clone());
     let spec = JobSpec { argv, env, schedule: None, at_ms: None, ..request.routed(&route) };
     spec.check()?;

@@ -2,7 +2,7 @@
 //! the job that it created is unfinished.
 
 use crate::job::spec::InputMode;
-use crate::{CallId, Command, JobId, Reply};
+use crate::{CallId, Command, JobId, JobRequest, JobSpec, Reply};
 use blixard_text::{Refusal, attrs::shown};
 use blixard_util::added;
 use blixard_util::clock::HybridTime;
@@ -50,6 +50,11 @@ fn digest(command: &Command) -> [u8; 16] {
             if !std::mem::take(&mut request.input_given) {
                 request.spec.input = InputMode::None;
             }
+            // The node's defaults may change between two submissions.
+            if std::mem::take(&mut request.has_default_keep) {
+                request.spec.keep_ms = JobSpec::default().keep_ms;
+            }
+            request.default_timeout_ms = None;
             // A relative time resolves differently on each submission, so hash its text instead.
             if !request.times.is_empty() {
                 (request.spec.at_ms, request.spec.deadline_ms, request.spec.schedule) = (None, None, None);
@@ -61,6 +66,14 @@ fn digest(command: &Command) -> [u8; 16] {
     .into();
     let (first, _) = hash.split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
     *first
+}
+
+/// None unless the command creates a job with `input-id=`.
+fn without_input_id(command: &Command) -> Option<Command> {
+    let Command::JobNew { request, key } = command else { return None };
+    request.input_id.as_ref()?;
+    let request = Box::new(JobRequest { input_id: None, ..JobRequest::clone(request) });
+    Some(Command::JobNew { request, key: key.clone() })
 }
 
 impl IdempotencyKeys {
@@ -75,13 +88,17 @@ impl IdempotencyKeys {
                 shown(key)
             )));
         }
-        match self.records.get(&(user.to_owned(), key.to_owned())) {
-            Some(record) if record.command == digest(command) => Ok(Some(record.reply.clone())),
-            Some(_) => {
-                Err(Refusal::exists(format!("the key id='{}' exists already for a different command", shown(key))))
-            }
-            None => Ok(None),
+        let Some(record) = self.records.get(&(user.to_owned(), key.to_owned())) else { return Ok(None) };
+        if record.command == digest(command) {
+            return Ok(Some(record.reply.clone()));
         }
+        let difference = match without_input_id(command) {
+            // The first submission did not identify its input, as before an upgrade.
+            Some(plain) if record.command == digest(&plain) => return Ok(Some(record.reply.clone())),
+            Some(_) => "command or input",
+            None => "command",
+        };
+        Err(Refusal::exists(format!("the key id='{}' exists already for a different {difference}", shown(key))))
     }
 
     /// Stores a reply. Above [`KEYS_MAX`], evicts the oldest keys, skipping those of unfinished jobs.

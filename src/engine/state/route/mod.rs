@@ -13,11 +13,12 @@ mod syntax;
 use blixard_text::attrs::{TEXT_BYTES_MAX, quote};
 use blixard_text::kv::KeyValues;
 use blixard_text::{Code, Refusal, duration, size};
-use rule::{Isolation, RoutingRule, RuleLimits};
+use rule::{Isolation, RoutingRule, RuleCondition, RuleLimits, Seen};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Creating a job evaluates every rule in the worst case.
+/// Creating a job evaluates every rule.
 pub const RULES_MAX: usize = 1_000;
 /// The longest line.
 pub const RULE_BYTES_MAX: usize = 4 * 1024;
@@ -56,6 +57,18 @@ pub struct RouteQuery {
     /// The array size; None counts as 1.
     pub count: Option<u32>,
     pub timeout_ms: Option<u64>,
+    /// The timeout if neither the request nor its rule has one.
+    pub default_timeout_ms: Option<u64>,
+    /// Before rules 29, conditions see only what the request gives.
+    pub hides_defaults: bool,
+}
+
+/// The outcome of testing every rule.
+struct Search<'r> {
+    /// The first rule that matches.
+    found: Option<&'r NumberedRule>,
+    /// The line and the first failing condition of each earlier rule, last line first.
+    passed_over: Vec<(u32, &'r RuleCondition)>,
 }
 
 /// The result of routing an accepted job.
@@ -79,7 +92,7 @@ pub struct Route {
     pub memory_bytes: Option<u64>,
     /// As requested, or else the rule's default.
     pub disk_bytes: Option<u64>,
-    /// As requested, or else the rule's default, or else the rule's limit.
+    /// As requested, or else the rule's default, or else the lower of the request's default and the rule's limit.
     pub timeout_ms: Option<u64>,
     /// The rule's limits, which cap the built-in defaults of fields that are still None; see [`Route::cpus_or`].
     pub limits: RuleLimits,
@@ -208,28 +221,49 @@ impl Routes {
         Ok(Routes { version, text: text.into(), rules: rules.into() })
     }
 
-    /// Routes a job, evaluating each rule at most once.
     pub fn route(&self, query: &RouteQuery) -> RoutingDecision {
-        match self.rules.iter().find(|numbered| numbered.rule.matches(query)) {
+        match self.search(query).found {
             None => RoutingRule::fallback().decide(query, None),
             Some(numbered) => numbered.rule.decide(query, Some(self.matched(numbered))),
         }
     }
 
-    /// The line of a rule that rejects `isolation=process`, although the same job gets that isolation if it names none.
-    pub fn evaded_rejection(&self) -> Option<u32> {
-        for NumberedRule { line, rule } in self.rules.iter().filter(|one| one.rule.actions.reject.is_some()) {
-            let named = rule.example();
-            if named.isolation != Some(Isolation::Process) || !rule.matches(&named) {
+    /// A rule sees an omitted attribute with the value that the job would get without that rule. Later rules may supply
+    /// the value, so the search starts at the last one. `timeout>=1h -> reject` then lets a job pass that gets
+    /// `default-timeout=10m` from the next line.
+    fn search(&self, given: &RouteQuery) -> Search<'_> {
+        let built_in = RoutingRule::fallback().fill(given);
+        let mut from_later_rules = built_in.clone();
+        let mut search = Search { found: None, passed_over: Vec::new() };
+        for numbered in self.rules.iter().rev() {
+            let rule = &numbered.rule;
+            let mut failing = rule.first_failing_condition(Seen { given, filled: &from_later_rules });
+            // A job that this rule accepts does not get those values, so it must match without them too.
+            if failing.is_none() && rule.actions.reject.is_none() {
+                failing = rule.first_failing_condition(Seen { given, filled: &built_in });
+            }
+            if let Some(condition) = failing {
+                search.passed_over.push((numbered.line, condition));
                 continue;
             }
-            if let RoutingDecision::Accepted(route) = self.route(&RouteQuery { isolation: None, ..named })
-                && route.isolation == Isolation::Process
-            {
-                return Some(*line);
-            }
+            search.found = Some(numbered);
+            search.passed_over.clear();
+            from_later_rules = rule.fill(given);
         }
-        None
+        search
+    }
+
+    /// The lines with a condition that a job's built-in defaults decide differently since rules 29.
+    pub fn lines_that_see_defaults(&self) -> Vec<u32> {
+        let with_image = RouteQuery { image: Some("any".to_owned()), ..RouteQuery::default() };
+        let mut lines = BTreeSet::new();
+        for given in &[RouteQuery::default(), with_image] {
+            let filled = &RoutingRule::fallback().fill(given);
+            let (before, now) = (Seen { given, filled: given }, Seen { given, filled });
+            let changed = self.rules.iter().filter(|numbered| numbered.rule.tells_apart(before, now));
+            lines.extend(changed.map(|numbered| numbered.line));
+        }
+        lines.into_iter().collect()
     }
 
     /// Explains a job's route in `key value` lines: the matching rule and its result, then the first failing condition
@@ -245,10 +279,7 @@ impl Routes {
                 text.line("rule", rule.line).line("text", rule.text).line("rejected", message)
             }
         };
-        let skipped = self
-            .rules
-            .iter()
-            .map_while(|numbered| Some((numbered.line, numbered.rule.first_failing_condition(query)?)));
+        let skipped = self.search(query).passed_over.into_iter().rev();
         skipped
             .fold(text, |text, (line, condition)| text.line("passed-over", format_args!("{line} {condition}")))
             .print()

@@ -1,13 +1,15 @@
 //! One routing rule: conditions that must all hold, and the actions to apply to a matching job.
 //!
-//! Conditions test the request as submitted, before any defaults: `memory>=4G` does not match a job that sets no
-//! memory. `memory=` with an empty value matches exactly those jobs.
+//! Conditions test a [`Seen`] request, in which omitted attributes have their defaults. Only an empty value, as in
+//! `memory=`, asks whether the request omits the attribute.
 
 use super::{DEFAULT_QUEUE, MatchedRule, Route, RouteQuery, RoutingDecision};
+use crate::JobSpec;
 use crate::support::keyword_enum::words;
 use blixard_text::attrs::quote;
 use blixard_text::{duration, size};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::fmt;
 
 words!(
@@ -122,42 +124,47 @@ pub(super) struct RoutingRule {
     pub(super) actions: RuleActions,
 }
 
+/// A request as conditions see it.
+#[derive(Clone, Copy)]
+pub(super) struct Seen<'q> {
+    pub(super) given: &'q RouteQuery,
+    /// The same request, with values for the attributes that it omits.
+    pub(super) filled: &'q RouteQuery,
+}
+
 impl RoutingRule {
     /// The rule that applies when none matches.
     pub(super) fn fallback() -> RoutingRule {
         RoutingRule::default()
     }
 
-    /// True if all conditions hold.
-    pub(super) fn matches(&self, query: &RouteQuery) -> bool {
-        self.conditions.iter().all(|condition| condition.holds(query))
-    }
-
-    /// A request with the texts that its conditions ask for. A glob matches itself, so it can stand for a value.
-    pub(super) fn example(&self) -> RouteQuery {
-        let mut query = RouteQuery::default();
-        for condition in &self.conditions {
-            match condition {
-                RuleCondition::Word { word, not: false, patterns } => {
-                    let first = patterns.first().filter(|pattern| !pattern.is_empty()).cloned();
-                    let names_process = patterns.iter().any(|pattern| glob_matches(pattern, "process"));
-                    match word {
-                        TextAttribute::User => query.user = first.unwrap_or_default(),
-                        TextAttribute::Queue => query.queue = first,
-                        TextAttribute::Image => query.image = first,
-                        TextAttribute::Isolation => query.isolation = names_process.then_some(Isolation::Process),
-                    }
-                }
-                RuleCondition::Labels { not: false, patterns } => query.labels.clone_from(patterns),
-                _ => {}
-            }
-        }
-        query
-    }
-
     /// The first condition that does not hold.
-    pub(super) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
-        self.conditions.iter().find(|condition| !condition.holds(query))
+    pub(super) fn first_failing_condition(&self, request: Seen<'_>) -> Option<&RuleCondition> {
+        self.conditions.iter().find(|condition| !condition.holds(request))
+    }
+
+    /// True if one of its conditions holds for only one of the two requests.
+    pub(super) fn tells_apart(&self, one: Seen<'_>, other: Seen<'_>) -> bool {
+        self.conditions.iter().any(|condition| condition.holds(one) != condition.holds(other))
+    }
+
+    /// The request, with the values that this rule would give to the attributes that it omits.
+    pub(super) fn fill(&self, query: &RouteQuery) -> RouteQuery {
+        if query.hides_defaults {
+            return query.clone();
+        }
+        let (route, built_in) = (self.route(query, None), JobSpec::default());
+        RouteQuery {
+            cpus: Some(route.cpus_or(built_in.cpus)),
+            memory_bytes: Some(route.memory_bytes_or(built_in.memory_bytes)),
+            disk_bytes: Some(route.disk_bytes_or(built_in.disk_bytes)),
+            // A job without a timeout may run longer than any that a condition names.
+            timeout_ms: Some(route.timeout_ms.unwrap_or(u64::MAX)),
+            isolation: Some(query.isolation.unwrap_or(route.isolation)),
+            queue: Some(query.queue.clone().unwrap_or(route.queue)),
+            image: route.image,
+            ..query.clone()
+        }
     }
 
     /// Applies the rule to a matching job.
@@ -177,6 +184,8 @@ impl RoutingRule {
         let default_isolation = if image.is_some() { Isolation::Vm } else { Isolation::Process };
         let isolation = actions.isolation.or(query.isolation).or(defaults.isolation).unwrap_or(default_isolation);
         let queue = actions.queue.as_ref().or(query.queue.as_ref()).or(defaults.queue.as_ref());
+        // No timeout would exceed any limit, so default to the limit.
+        let capped_timeout_ms = [query.default_timeout_ms, limits.timeout_ms].into_iter().flatten().min();
         Route {
             rule,
             queue: queue.map_or(DEFAULT_QUEUE, String::as_str).to_owned(),
@@ -188,8 +197,7 @@ impl RoutingRule {
             cpus: query.cpus.or(defaults.cpus),
             memory_bytes: query.memory_bytes.or(defaults.memory_bytes),
             disk_bytes: query.disk_bytes.or(defaults.disk_bytes),
-            // No timeout would exceed any limit, so default to the limit.
-            timeout_ms: query.timeout_ms.or(defaults.timeout_ms).or(limits.timeout_ms),
+            timeout_ms: query.timeout_ms.or(defaults.timeout_ms).or(capped_timeout_ms),
             limits: limits.clone(),
         }
     }
@@ -225,46 +233,39 @@ pub(super) fn list(items: &[impl ToString]) -> String {
 }
 
 impl RuleCondition {
-    fn holds(&self, query: &RouteQuery) -> bool {
+    fn holds(&self, Seen { given, filled }: Seen<'_>) -> bool {
         match self {
             RuleCondition::Word { word, not: negated, patterns } => {
-                let isolation;
-                let given = match word {
-                    TextAttribute::User => Some(query.user.as_str()),
-                    TextAttribute::Queue => query.queue.as_deref(),
-                    TextAttribute::Image => query.image.as_deref(),
-                    TextAttribute::Isolation => {
-                        isolation = query.isolation.map(|isolation| isolation.to_string());
-                        isolation.as_deref()
-                    }
+                let matches = |pattern: &String| {
+                    let query = if pattern.is_empty() { given } else { filled };
+                    matches_optional(pattern, word.of(query).as_deref())
                 };
-                patterns.iter().any(|pattern| matches_optional(pattern, given)) != *negated
+                patterns.iter().any(matches) != *negated
             }
             RuleCondition::Labels { not: false, patterns } => {
-                patterns.iter().all(|pattern| matches_any_label(pattern, &query.labels))
+                patterns.iter().all(|pattern| matches_any_label(pattern, &given.labels))
             }
             RuleCondition::Labels { not: true, patterns } => {
-                !patterns.iter().any(|pattern| matches_any_label(pattern, &query.labels))
+                !patterns.iter().any(|pattern| matches_any_label(pattern, &given.labels))
             }
-            RuleCondition::Number { number, comparison } => comparison.holds(match number {
-                NumericAttribute::Cpus => query.cpus.map(u64::from),
-                NumericAttribute::Memory => query.memory_bytes,
-                NumericAttribute::Disk => query.disk_bytes,
-                NumericAttribute::Count => Some(query.count.map_or(1, u64::from)),
-                NumericAttribute::Timeout => query.timeout_ms,
-            }),
+            RuleCondition::Number { number, comparison } => match (*comparison, number.of(filled)) {
+                (Comparison::Unset, _) => number.of(given).is_none(),
+                (_, None) => false,
+                (Comparison::Exactly(wanted), Some(value)) => value == wanted,
+                (Comparison::AtLeast(wanted), Some(value)) => value >= wanted,
+                (Comparison::AtMost(wanted), Some(value)) => value <= wanted,
+            },
         }
     }
 }
 
-impl Comparison {
-    fn holds(self, given: Option<u64>) -> bool {
-        match (self, given) {
-            (Comparison::Unset, given) => given.is_none(),
-            (_, None) => false,
-            (Comparison::Exactly(value), Some(given)) => given == value,
-            (Comparison::AtLeast(value), Some(given)) => given >= value,
-            (Comparison::AtMost(value), Some(given)) => given <= value,
+impl TextAttribute {
+    fn of(self, query: &RouteQuery) -> Option<Cow<'_, str>> {
+        match self {
+            TextAttribute::User => Some(query.user.as_str().into()),
+            TextAttribute::Queue => query.queue.as_deref().map(Cow::from),
+            TextAttribute::Image => query.image.as_deref().map(Cow::from),
+            TextAttribute::Isolation => query.isolation.map(|isolation| isolation.to_string().into()),
         }
     }
 }
@@ -316,6 +317,16 @@ impl fmt::Display for RuleCondition {
 }
 
 impl NumericAttribute {
+    fn of(self, query: &RouteQuery) -> Option<u64> {
+        match self {
+            NumericAttribute::Cpus => query.cpus.map(u64::from),
+            NumericAttribute::Memory => query.memory_bytes,
+            NumericAttribute::Disk => query.disk_bytes,
+            NumericAttribute::Count => Some(query.count.map_or(1, u64::from)),
+            NumericAttribute::Timeout => query.timeout_ms,
+        }
+    }
+
     fn print(self, value: u64) -> String {
         match self {
             NumericAttribute::Cpus | NumericAttribute::Count => value.to_string(),
@@ -326,7 +337,7 @@ impl NumericAttribute {
 }
 
 /// Like [`quote`], but leaves an empty value unquoted: `image=`.
-fn quote_value(value: &str) -> std::borrow::Cow<'_, str> {
+fn quote_value(value: &str) -> Cow<'_, str> {
     if value.is_empty() { value.into() } else { quote(value) }
 }
 

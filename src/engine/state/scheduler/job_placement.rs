@@ -9,8 +9,13 @@ use crate::queue::dispatch::{QueueKey, SchedulingClass};
 use crate::{
     AccessTarget, ActualState, Allocation, JOBS_PER_VM_MAX, Job, JobSpec, Node, NodeId, Permission, State, Vm, VmId,
 };
+use blixard_text::size;
 use sha2::{Digest, Sha256};
 use std::cmp::Reverse;
+
+/// The first line of `why` for a job that waiting will not help.
+const TOO_LARGE: &str =
+    "no node that may run it is large enough, even when idle; submit a smaller job, or add a node\n";
 
 /// The node memory that a job uses, including its working directory, which is in memory.
 fn node_memory_bytes(spec: &JobSpec) -> u64 {
@@ -149,11 +154,34 @@ pub(super) fn job_filter_reason<'s>(state: &State, node: &Node, spec: &'s JobSpe
 
 /// True if the job could run on the node once that is up, open and idle.
 pub(super) fn suits(state: &State, node: &Node, spec: &JobSpec) -> bool {
-    let is_large_enough = || {
-        let (requested, (bytes, cpus, _)) = (spec.resources(), free_capacity_given(node, Allocation::default()));
-        requested.cpus <= cpus.min(node.cpus_for_jobs()) && requested.memory_bytes <= bytes
+    node_mismatch(node, spec).is_none()
+        && is_large_enough(node, spec)
+        && missing_image_or_label(state, node, spec).is_none()
+}
+
+fn is_large_enough(node: &Node, spec: &JobSpec) -> bool {
+    let (requested, idle) = (spec.resources(), idle_capacity(node));
+    requested.cpus <= idle.cpus && requested.memory_bytes <= idle.memory_bytes
+}
+
+/// What the node can give to a job when it has no other guests.
+fn idle_capacity(node: &Node) -> Allocation {
+    let (memory_bytes, cpus, disk_bytes) = free_capacity_given(node, Allocation::default());
+    Allocation { memory_bytes, cpus: cpus.min(node.cpus_for_jobs()), disk_bytes }
+}
+
+/// None if the job would fit on the idle node.
+fn describe_small_node(node: &Node, spec: &JobSpec) -> Option<String> {
+    let (requested, idle) = (spec.resources(), idle_capacity(node));
+    let (needs, has) = if requested.cpus > idle.cpus {
+        (format!("cpus={}", requested.cpus), idle.cpus.to_string())
+    } else if requested.memory_bytes > idle.memory_bytes {
+        let [needs, has] = size::compared(requested.memory_bytes, idle.memory_bytes);
+        (format!("{needs} for memory= and disk="), has)
+    } else {
+        return None;
     };
-    node_mismatch(node, spec).is_none() && is_large_enough() && missing_image_or_label(state, node, spec).is_none()
+    Some(format!("{} is too small: the job needs {needs}, and the node has {has} in all\n", node.name))
 }
 
 /// Filters by the node's name, its features and its adapters.
@@ -248,10 +276,15 @@ fn queue_rate_reason(state: &State, job: &Job) -> Option<String> {
 }
 
 impl State {
-    /// Explains why a ready job has no node: one line for its queue's limits or its owner's quota, and one for each
-    /// node.
+    /// Explains why a ready job has no node: one line if it is too large for all, one for its queue's limits or its
+    /// owner's quota, and one for each node.
     pub fn explain_job(&self, job: &Job) -> String {
         let describe = |node: &Node| match job_filter_reason(self, node, &job.spec) {
+            Some(FilterReason::Cpus { .. } | FilterReason::MemoryWithWorkDir { .. })
+                if let Some(line) = describe_small_node(node, &job.spec) =>
+            {
+                line
+            }
             Some(filter_reason) => format!("{}\n", filter_reason.describe(&node.name)),
             None => blixard_text::why::eligible_line(&node.name),
         };
@@ -262,7 +295,10 @@ impl State {
             .reserved_node(ReservationHolder::Job(job.id))
             .and_then(|id| self.nodes.get(id))
             .map(|node| format!("{} reserves freed capacity for it\n", node.name));
-        queue.into_iter().chain(reservation).chain(self.nodes.iter().map(describe)).collect()
+        let mut candidates = self.nodes.iter().filter(|node| node_mismatch(node, &job.spec).is_none()).peekable();
+        let is_too_large = candidates.peek().is_some() && !candidates.any(|node| is_large_enough(node, &job.spec));
+        let too_large = is_too_large.then(|| TOO_LARGE.to_owned());
+        too_large.into_iter().chain(queue).chain(reservation).chain(self.nodes.iter().map(describe)).collect()
     }
 }
 

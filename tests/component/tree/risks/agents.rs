@@ -223,7 +223,7 @@ impl Scene {
                 "disk" => format = DiskFormat::Qcow2,
                 "huge" => size_bytes = 8 << 30,
                 "volume" => info.volumes = vec!["/data".into()],
-                dir => info.dir = dir.into(),
+                other => panic!("unknown trait {other}"),
             }
         }
         self.cluster.submit(Command::ImageImport { name: name.into(), request: ImportRequest::default() }).await;
@@ -321,6 +321,7 @@ impl Scene {
             files_lost: None,
             leftover_processes: 0,
             oom_kills: 0,
+            limit: None,
         };
         for report in [JobReport::Started { pid: 7, adapter: "process".into() }, JobReport::Ended { exit }] {
             self.report(ALPHA, Command::JobReport { job: job.id, attempt: job.attempt, report }).await;

@@ -464,21 +464,6 @@ const HOOKS_AND_JOBS: &[Example] = &[
         "jobs/new cmd=true node=beta",
         "jobs/new cmd=true node=alpha",
     ]),
-    example("job-already-ended", "which has ended as succeeded", [
-        "jobs/new cmd=true in=none id=k",
-        "! exit 0; jobs/new cmd=true in=none id=k",
-        "jobs/new cmd=true in=none id=k",
-    ]),
-    example("job-already-ended", "a schedule that was cancelled", [
-        "jobs/new cmd=true every=1h id=k",
-        "jobs/1 cancel; jobs/new cmd=true every=1h id=k",
-        "jobs/new cmd=true every=1h id=k",
-    ]),
-    example("job-outside-work", "give workdir=/work", [
-        "! image app /app",
-        "jobs/new cmd=true image=app",
-        "jobs/new cmd=true image=app workdir=/work",
-    ]),
     example("password-in-command", "seems to hold a password", [
         "",
         "jobs/new cmd='serve --password=hunter2'",

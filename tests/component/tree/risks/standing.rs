@@ -21,11 +21,6 @@ const CLUSTER: &[Example] = &[
         "! secret pw ann",
         "! secret pw ann; ! export",
     ]),
-    example("route-evaded", "allow-isolation=vm", [
-        "",
-        "jobs/routes user=a* isolation=process -> reject=no",
-        "jobs/routes user=a* isolation=process, -> reject=no",
-    ]),
     example("overlay-full", "no node can join", [
         "ipam/new name=small network=10.9.0.0/29 overlay=yes; vms/new pool=small; vms/new pool=small; \
          vms/new pool=small",

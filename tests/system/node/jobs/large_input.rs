@@ -72,10 +72,7 @@ fn a_repeated_run_compares_its_input_and_a_retry_reads_it_again() {
     let logged_bytes: usize = shell(&node, dir.path(), "blixard cat log").1.lines().filter_map(logged).sum();
     assert!((MIB..2 * MIB).contains(&logged_bytes), "most of the input bypasses the log: {logged_bytes}");
     let (status, output) = shell(&node, dir.path(), &format!("cat $D/src/data | {run}"));
-    assert!(
-        status == 0 && output.contains("id=once returns job 1") && output.lines().any(|line| line == "1"),
-        "{output}"
-    );
+    assert_eq!((status, output.trim()), (0, "1"));
     for other in ["head -c 2999999 $D/src/data", "cat $D/src/data $D/src/data"] {
         assert_eq!(shell(&node, dir.path(), &format!("{other} | {run}")).0, 1, "{other}");
     }

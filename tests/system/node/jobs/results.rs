@@ -73,10 +73,10 @@ fn a_later_edit_is_kept_and_a_full_directory_is_named() {
     let node = Node::qemu();
     let script = r#"echo 1 > notes; id=$(blixard run 'echo job >> notes; touch -d @1000 notes' --files .)
         cat $N/jobs/$id/wait; echo mine >> notes; blixard job results $id . 2>&1; cat notes notes.~1~ | xargs
-        blixard job results $(blixard run 'cat /dev/zero > big 2> /dev/null; true' disk=1M) full 2>&1 || echo $?"#;
+        blixard job results $(blixard run 'cat /dev/zero > big 2> /dev/null; true' disk=1M) full 2> log || echo $?
+        grep -o 'working directory was full' log | uniq"#;
     let expected = "succeeded\nblixard: warning: the results have replaced newer files, which are kept as \
-                    \"./notes.~1~\"\n1 job 1 mine\nblixard: job 2: some files were not kept: its working directory \
-                    was full, so files may be cut short; raise disk=1M\n1\n";
+                    \"./notes.~1~\"\n1 job 1 mine\n1\nworking directory was full\n";
     assert_eq!(run(&node, script), expected);
     delete_jobs_and_assert_clean(&node);
 }

@@ -12,6 +12,7 @@ pub use secrets::JobSecret;
 
 use crate::attr_table::{Table, spec_struct};
 use crate::route::{DEFAULT_QUEUE, Route, RouteQuery};
+use crate::rules::{RULES_SAFE_DEFAULTS, Rules};
 use crate::schedule::JobSchedule;
 use crate::support::keyword_enum::words;
 use crate::support::rare::{Rare, shared_default};
@@ -71,7 +72,7 @@ spec_struct! {
         pub when: DependencyCondition = DependencyCondition::default(),
         /// Ready jobs with a higher priority start first.
         pub priority: u8 = 5,
-        /// How long the job is retained after it finishes.
+        /// How long the job is retained after it finishes. The node gives the jobs of users a longer default.
         pub keep_ms: u64 = 86_400_000,
         /// The labels that its node must have, sorted and unique.
         pub need: ThinVec<String> = ThinVec::new(),
@@ -120,6 +121,12 @@ impl JobSpec {
 
     pub fn has_tree(&self) -> bool {
         self.tree > Some(TreeAccess::None)
+    }
+
+    /// True if output beyond `output=` may be discarded. The default counts as no choice even if it is written out,
+    /// because every copy of a `spec` has it.
+    pub fn has_own_output_limit(&self) -> bool {
+        self.output_bytes != JobSpec::default().output_bytes
     }
 
     /// The value of `cmd=`.
@@ -206,6 +213,15 @@ pub struct JobRequest {
     pub input_given: bool,
     /// All other attributes.
     pub spec: JobSpec,
+    /// True if the node has filled in `keep=`, which the idempotency key then does not cover. Only set with a key.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub has_default_keep: bool,
+    /// The node's choice for a schedule without `timeout=`. A route may replace or lower it, and no key covers it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub default_timeout_ms: Option<u64>,
+    /// `input-id=`: the submitter's name for the input that will follow, so that the idempotency key covers it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub input_id: Option<String>,
 }
 
 impl From<JobSpec> for JobRequest {
@@ -220,8 +236,8 @@ impl From<JobSpec> for JobRequest {
             memory_bytes: Some(spec.memory_bytes),
             disk_bytes: Some(spec.disk_bytes),
             timeout_ms: spec.timeout_ms,
-            times: String::new(),
             spec,
+            ..JobRequest::default()
         }
     }
 }
@@ -229,13 +245,16 @@ impl From<JobSpec> for JobRequest {
 impl JobRequest {
     /// The rules that this request needs.
     pub(crate) fn since(&self) -> u8 {
+        if self.has_default_keep || self.default_timeout_ms.is_some() || self.input_id.is_some() {
+            return RULES_SAFE_DEFAULTS;
+        }
         let table = JobSpec::ATTRIBUTES;
         let attributes = table.since(&self.spec, ENTRY_FORMAT_MIN).max(table.given_since(self, ENTRY_FORMAT_MIN));
         attributes.max(secrets::secrets_since(&self.spec.secrets))
     }
 
     /// The query to match against the routing rules.
-    pub fn route_query(&self, user: &str) -> RouteQuery {
+    pub fn route_query(&self, user: &str, rules: Rules) -> RouteQuery {
         RouteQuery {
             user: user.to_owned(),
             queue: self.queue.clone(),
@@ -247,6 +266,8 @@ impl JobRequest {
             isolation: self.isolation,
             count: self.spec.count,
             timeout_ms: self.timeout_ms,
+            default_timeout_ms: self.default_timeout_ms,
+            hides_defaults: !rules.has_safe_job_defaults(),
         }
     }
 

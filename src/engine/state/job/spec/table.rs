@@ -10,7 +10,7 @@ use crate::job::BACKOFF_MAX_MS;
 use crate::job::arrays::ARRAY_SIZE_RANGE;
 use crate::labels::Labels;
 use crate::network::ALLOW_RULES_MAX;
-use crate::rules::{RULES_SHARING, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE};
+use crate::rules::{RULES_SAFE_DEFAULTS, RULES_SHARING, RULES_SWEEPS, RULES_VOLUME_LIFECYCLE};
 use crate::vm::constraints::PRIORITY_MAX;
 use crate::{Isolation, TreeAccess};
 use blixard_text::time::rfc3339;
@@ -88,7 +88,8 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row(
         "output",
         fixed!(output_bytes, Size { range: 1 << 10..=16 << 30, unit: 1 }),
-        "how much of each of out and err is kept, for each attempt",
+        "how much of each of out and err is kept, for each attempt; more than the default size fails the job, and more \
+         than any other size is discarded",
     ),
     row("network", fixed!(network, YesNo), "whether it may use its node's network"),
     row(
@@ -100,7 +101,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     .default_text("open if a single job's number is read back, else none"),
     row("timeout", routable!(timeout_ms, Optional(Duration(1..=30 * DAY_MS))), "how long an attempt may run")
         .json_key("timeout_ms")
-        .default_text("no limit"),
+        .default_text("no limit; with every=, the interval or 1d, whichever is longer"),
     row("grace", fixed!(grace_ms, Duration(0..=600_000)), "how long it may take to exit after SIGTERM")
         .json_key("grace_ms"),
     row("deadline", Storage::Fixed(&DEADLINE), "when it must have ended: a time, or a duration from now"),
@@ -150,7 +151,8 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row("when", fixed!(when, Keyword(DependencyCondition::WORDS)), "whether the jobs in after= must succeed"),
     row("priority", fixed!(priority, Number(0..=PRIORITY_MAX)), "the order among ready jobs"),
     row("keep", fixed!(keep_ms, Duration(0..=365 * DAY_MS)), "how long its result and output are kept")
-        .json_key("keep_ms"),
+        .json_key("keep_ms")
+        .default_text("7d; 1d with every=, and for a guest's job"),
     row("need", fixed!(need, Labels), "run only on nodes that have all of these labels"),
     row("node", fixed!(node, Optional(Name)), "run only on this node"),
     row(
@@ -191,6 +193,12 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     .json_key("running_max")
     .since(RULES_SWEEPS)
     .default_text("no limit"),
+    row(
+        "input-id",
+        Storage::External { form: "TEXT", is_settable: false },
+        "with id=, identifies the input, as a checksum does; a repeat with another value is refused",
+    )
+    .since(RULES_SAFE_DEFAULTS),
     row(
         "id",
         Storage::External { form: "KEY", is_settable: false },
