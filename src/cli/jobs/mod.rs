@@ -3,6 +3,7 @@
 mod files;
 mod follow;
 mod input;
+mod input_id;
 mod mistaken;
 mod received;
 mod results;
@@ -123,7 +124,7 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
         words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());
     }
-    let line = words.join(" ") + "\n";
+    let mut line = words.join(" ") + "\n";
     let source = match &run.files {
         Some(path) => {
             let is_unpacked = !has("in=") || has("in=files");
@@ -136,6 +137,10 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
         }
         None if run.stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
         None => None,
+    };
+    let source = match source {
+        Some(source) if has("id=") && !has("input-id=") => Some(input_id::identify(client, &mut line, source).await?),
+        source => source,
     };
     // Ctrl-C must still end the command at its question.
     write::confirm_all(client, [Write::creation("jobs", &line)], None).await?;

@@ -6,6 +6,7 @@ mod doc_examples;
 mod guest;
 mod host_paths;
 mod large_input;
+mod limits;
 mod power_cut;
 mod results;
 mod sandbox;
@@ -225,7 +226,11 @@ fn partial_input_resumes_by_idempotency_key() {
         let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=whole");
         assert_eq!((&*lossy_text(&complete.stdout), complete.status.code()), ("3\n", Some(0)));
     }
-    let mut cut = spawn_cli(&node, &["run", "wc -l", "-i", "id=cut"]);
+    // The job has dropped its input by now.
+    let changed = node.shell("sh", "seq 4 | blixard run 'wc -l' -i -f id=whole");
+    assert_eq!((&*lossy_text(&changed.stdout), changed.status.code()), ("", Some(125)));
+    // With a name for its input, the command does not wait for the end of it.
+    let mut cut = spawn_cli(&node, &["run", "wc -l", "-i", "id=cut", "input-id=1"]);
     let mut input = cut.stdin.take().unwrap();
     input.write_all(b"1\n").unwrap();
     let status = node.mount().join("jobs/2/status");
@@ -237,9 +242,9 @@ fn partial_input_resumes_by_idempotency_key() {
     drop(input);
     cut.wait().unwrap();
     node.start();
-    let other = node.shell("sh", "seq 2 4 | blixard run 'wc -l' -i -f id=cut");
+    let other = node.shell("sh", "seq 2 4 | blixard run 'wc -l' -i -f id=cut input-id=1");
     assert!(other.status.code() == Some(125) && lossy_text(&other.stderr).contains("job 2 already received different"));
-    let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=cut");
+    let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=cut input-id=1");
     assert_eq!((&*lossy_text(&complete.stdout), complete.status.code()), ("3\n", Some(0)));
     delete_jobs_and_assert_clean(&node);
 }

@@ -46,6 +46,8 @@ fn a_single_file_arrives_and_a_link_that_leads_outside_gets_a_warning() {
         let (code, out, err) = shell("blixard run ./fit --files fit id=once --follow");
         assert_eq!((code, &*out), (0, "750 1000000\n"), "{err}");
     }
+    let (code, out, err) = shell("echo >> fit && blixard run ./fit --files fit id=once --follow");
+    assert_eq!((code, &*out), (125, ""), "{err}");
     let (code, out, err) = shell("tar -c fit | blixard run ls --files /dev/stdin --follow");
     assert_eq!((code, &*out), (0, "fit\n"), "{err}");
 
