@@ -20,6 +20,7 @@ use crate::storage::format_stamp::FormatStamp;
 use crate::storage::replica::{ReplayError, Replica, consistency_checksum};
 use blixard_engine_log::{CommitReceiver, Log, Record};
 use blixard_engine_state::{EntryId, event};
+use blixard_util::clock::HybridClock;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -39,6 +40,7 @@ pub(crate) struct Applier {
     pub(crate) replica: Replica,
     pub(crate) log: Arc<dyn Log>,
     pub(crate) view: Arc<View>,
+    pub(crate) clock: Arc<HybridClock>,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) snapshots: SnapshotScheduler,
     /// None on a worker.
@@ -174,6 +176,7 @@ impl Applier {
             archive.resume(&self.replica);
         }
         let Replica { state, seq, digest, .. } = &self.replica;
+        self.record_apply_time();
         self.view.publish_snapshot(state.clone(), *digest, *seq);
         self.view.notify_watchers(*seq);
         if let Some((boot, n)) = state.nodes.last_entry_of(self.batch_applier.node)
@@ -201,6 +204,16 @@ impl Applier {
             ReplayError::Damaged(detail) => EngineFailure::Diverged(detail),
             ReplayError::Version(detail) => EngineFailure::Version(detail),
         })
+    }
+
+    /// Call it before the replica's state is published, so that no reader finds a change without its time.
+    fn record_apply_time(&self) {
+        let (published_seq, state) = (self.view.state().seq(), &self.replica.state);
+        if state.last_changed_seq() > published_seq
+            && let Ok(now) = self.clock.peek()
+        {
+            self.view.apply_times.record(published_seq, state.seq(), now.millis());
+        }
     }
 
     /// Writes the stamp and the watermark. Both must be written before the new state is visible.
@@ -257,6 +270,7 @@ impl Applier {
         if let Some(archive) = &self.archive {
             archive.push(archive_steps, state, self.replay_check.is_none());
         }
+        self.record_apply_time();
         self.view.publish(state.clone(), *digest, events);
         self.view.notify_watchers(*seq);
 

@@ -2,6 +2,7 @@
 
 pub(super) mod appender;
 pub(super) mod applier;
+mod apply_times;
 pub(super) mod change_watch;
 pub(super) mod divergence;
 mod group_commit;

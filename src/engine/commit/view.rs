@@ -1,6 +1,7 @@
 //! The read view: the latest applied state, its sequence number and the recent events, which only the applier writes.
 //! It also has the exits that the agent could not commit.
 
+use super::apply_times::ApplyTimes;
 use super::uncommitted_exits::UncommittedExits;
 use crate::storage::replica::consistency_checksum;
 use crate::storage::saved_events::SavedEvents;
@@ -49,6 +50,7 @@ pub(crate) struct View {
     published: ArcSwap<PublishedState>,
     /// When the last entry was applied. Monotonic, so setting the wall clock does not affect the age.
     last_applied_at: Mutex<Instant>,
+    pub(crate) apply_times: ApplyTimes,
     ring: Mutex<EventRing>,
     newest: watch::Sender<u64>,
     uncommitted_exits: UncommittedExits,
@@ -60,6 +62,7 @@ impl View {
         View {
             published: ArcSwap::from_pointee(PublishedState { state, digest }),
             last_applied_at: Mutex::new(Instant::now()),
+            apply_times: ApplyTimes::default(),
             ring: Mutex::new(EventRing { events: VecDeque::new(), dropped: seq }),
             newest: watch::Sender::new(seq),
             uncommitted_exits: UncommittedExits::default(),

@@ -195,6 +195,11 @@ impl Engine {
         self.shared.view.age()
     }
 
+    /// When this node applied an entry that has changed an object, in milliseconds by its clock. None for an old entry.
+    pub fn applied_ms(&self, seq: u64) -> Option<u64> {
+        self.shared.view.apply_times.applied_ms(seq)
+    }
+
     /// This node's consistency checksum: its applied sequence number and state digest.
     pub fn claim(&self) -> ConsistencyChecksum {
         self.shared.view.claim()

@@ -110,6 +110,7 @@ impl Engine {
             replica,
             log: log.clone(),
             view: view.clone(),
+            clock: clock.clone(),
             waiters,
             snapshots,
             archive: archive.clone(),

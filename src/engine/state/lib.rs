@@ -336,4 +336,9 @@ impl State {
     pub fn directory(&self, kind: ObjectKind) -> DirectoryTimes {
         self.directories.get(&kind).copied().unwrap_or_default()
     }
+
+    /// The last entry that has changed an object of any kind.
+    pub fn last_changed_seq(&self) -> u64 {
+        self.directories.values().map(|times| times.objects.seq.max(times.members.seq)).max().unwrap_or(0)
+    }
 }

@@ -1,8 +1,7 @@
 //! File attributes: type, mode, owner, size, time and version.
 
-use super::content_times::Observation;
 use super::evicted::Missing;
-use super::qid::{QidParts, kind};
+use super::qid::{QidParts, ROOT, kind};
 use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -11,12 +10,16 @@ use super::{permissions, text_files};
 use crate::access::confinement::{self, is_visible};
 use crate::access::privacy::Reader;
 use crate::forward;
+use blixard_engine_state::uncommitted::UNCOMMITTED_SEQ;
 use blixard_engine_state::{JobId, LastChange, NodeId, State, VmId, VolumeId};
 use blixard_fs_tree::{Behaviour, Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
+
+/// How far the cluster's time may trail a change: several renewals of the voters' leases.
+const CLUSTER_TIME_LAG_MS: u64 = 10_000;
 
 /// A stat that ignores the contents and, for a file, its table row.
 type BaseStat = (Stat, Option<&'static FileDef>);
@@ -103,16 +106,17 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
         nlink: 2,
         cacheable: true,
     };
-    let with_change =
-        |last: LastChange, base: Stat| Stat { version: qid_version(last.seq), mtime_ms: last.at.millis(), ..base };
+    let with_change = |last: LastChange, base: Stat| Stat {
+        version: qid_version(last.seq),
+        mtime_ms: modified_ms(server, state, last),
+        ..base
+    };
     let of_object = |object: &ObjectMeta, base: Stat| {
         let owner = object.owner.as_deref().filter(|_| !Reader::of(state, caller).is_anonymous());
         Stat {
-            version: qid_version(object.changed_seq),
-            mtime_ms: object.changed.millis(),
             owner: owner.unwrap_or("root").to_owned(),
             owner_uid: uid_of(state, owner),
-            ..base
+            ..with_change(LastChange { seq: object.changed_seq, at: object.changed }, base)
         }
     };
     let resolved = server.resolve(state, caller, qid_path);
@@ -218,13 +222,13 @@ fn file_stat(
             let text = text_files::render(file, request)?;
             let mut hasher = DefaultHasher::new();
             hasher.write(&text);
-            let seen = Observation { hash: hasher.finish(), object_ms: versioned.mtime_ms, now_ms: now_ms(request) };
-            mtime_ms = request.server.content_times().modified_ms(qid_path, &request.caller.user, seen);
+            let (times, now_ms) = (request.server.content_times(), now_ms(request.server, request.state));
+            mtime_ms = times.modified_ms(qid_path, &request.caller.user, hasher.finish(), now_ms);
             (finite(&text), qid_version(hasher.finish()))
         }
     };
     if kind == FileKind::Stream && may_be_changing(request.state, file, QidParts::unpack(qid_path)) {
-        mtime_ms = now_ms(request);
+        mtime_ms = now_ms(request.server, request.state);
     }
     Ok((Stat { kind, size, version, mtime_ms, nlink: 1, ..versioned }, None))
 }
@@ -243,9 +247,10 @@ fn may_be_changing(state: &State, file: &FileDef, parts: QidParts) -> bool {
     }
 }
 
-/// Whether a guest or a job may be writing to the object's files. The root's files change only with the state.
+/// Whether a guest or a job may be writing to the object's files. The root's files change with every entry.
 fn is_active(state: &State, parts: QidParts) -> bool {
     match parts.kind {
+        ROOT => true,
         kind::VMS => state.vms.get(VmId(parts.object)).is_some_and(|vm| vm.power.is_active()),
         kind::JOBS => state.jobs.state_of(JobId(parts.object)).is_some_and(|job| !job.is_final()),
         // A volume does not change when its VM starts or stops.
@@ -254,9 +259,21 @@ fn is_active(state: &State, parts: QidParts) -> bool {
     }
 }
 
+/// The time of a change, which must not be earlier than this node's last read of the older contents.
+fn modified_ms(server: &Server, state: &State, change: LastChange) -> u64 {
+    if change.seq == UNCOMMITTED_SEQ {
+        return now_ms(server, state);
+    }
+    match server.engine().applied_ms(change.seq) {
+        Some(applied_ms) => applied_ms.max(change.at.millis()),
+        // A needless copy is better than a stale one.
+        None => change.at.millis().saturating_add(CLUSTER_TIME_LAG_MS).min(now_ms(server, state)),
+    }
+}
+
 /// A stat must not fail with the host's clock.
-fn now_ms(request: &RequestContext<'_>) -> u64 {
-    request.server.now().unwrap_or(request.state.now()).millis()
+fn now_ms(server: &Server, state: &State) -> u64 {
+    server.now().unwrap_or(state.now()).millis()
 }
 
 fn last_change(state: &State, kind: &KindTable, ids: &[u64]) -> LastChange {

@@ -25,6 +25,7 @@ mod opentofu;
 mod processes;
 mod proxy;
 mod quorum;
+mod reads;
 mod restore;
 mod rolling;
 mod secrets;
