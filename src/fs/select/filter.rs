@@ -14,6 +14,26 @@ const SYNONYMS: [(&str, &str); 2] = [("address", "ip"), ("storage", "storage_nam
 /// The attributes that a condition may also match by a part, as in `nic=back`, or by a status of the same name.
 const MATCHED_IN_PART: [&str; 6] = ["nic", "secret", "env", "check", "ssh-key", "expires"];
 
+/// The keys whose values are the names of objects, each with the directory of those.
+const REFERENCES: [(&str, &str); 9] = [
+    ("owner", "users"),
+    ("users", "users"),
+    ("node", "nodes"),
+    ("image", "images"),
+    ("pool", "ipam"),
+    ("storage", "storage"),
+    ("queue", "jobs/queues"),
+    ("adapter", "adapters"),
+    ("hostdev", "hostdevs"),
+];
+
+/// In these lists `none` is a rule, and means the opposite of having no rules. [`NO_RULES`] selects those without any.
+const RULE_LISTS: [&str; 2] = ["egress", "allow"];
+const NO_RULES: &str = "unset";
+
+/// Whether a directory of the tree lacks a name.
+pub(super) type IsMissing<'f> = &'f dyn Fn(&str, &str) -> bool;
+
 pub(super) struct Filter {
     conditions: Vec<Condition>,
     has_seen_object: bool,
@@ -33,17 +53,21 @@ struct Condition {
     is_known: bool,
     /// The wanted value is not of the type that the key has.
     refusal: Option<Refusal>,
+    /// The wanted names that belong to no object. One that is deleted counts if another object still refers to it.
+    unknown_names: Vec<String>,
 }
 
 impl Filter {
-    pub(super) fn parse(kind: &KindDoc, words: &[String]) -> Result<Filter, Refusal> {
+    pub(super) fn parse(kind: &KindDoc, words: &[String], is_missing: IsMissing<'_>) -> Result<Filter, Refusal> {
         let mut conditions = Vec::new();
         for word in words {
             let Some((name, wanted)) = word.split_once('=') else {
                 let message = format!("invalid condition '{0}': expected KEY=VALUE, such as name={0}", shown(word));
                 return Err(Refusal::invalid(message));
             };
-            conditions.push(Condition::new(kind, name, wanted).map_err(|refusal| refused(name, &refusal))?);
+            let mut condition = Condition::new(kind, name, wanted).map_err(|refusal| refused(name, &refusal))?;
+            condition.unknown_names = condition.find_unknown_names(kind, is_missing);
+            conditions.push(condition);
         }
         Ok(Filter { conditions, has_seen_object: false })
     }
@@ -56,7 +80,7 @@ impl Filter {
 
     /// Fails if a condition is probably mistyped.
     pub(super) fn finish(self) -> Result<(), Refusal> {
-        for Condition { name, is_known, refusal, .. } in self.conditions {
+        for Condition { name, is_known, refusal, unknown_names, .. } in self.conditions {
             if let Some(refusal) = refusal {
                 return Err(refused(&name, &refusal));
             }
@@ -65,6 +89,10 @@ impl Filter {
                     "invalid condition: nothing has the key '{}'; 'list --json' shows the keys",
                     shown(&name)
                 )));
+            }
+            if let Some(unknown) = unknown_names.first() {
+                let refusal = Refusal::invalid(format!("invalid value: '{}' was not found", shown(unknown)));
+                return Err(refused(&name, &refusal));
             }
         }
         Ok(())
@@ -79,16 +107,16 @@ fn refused(name: &str, refusal: &Refusal) -> Refusal {
 
 impl Condition {
     fn new(kind: &KindDoc, name: &str, wanted: &str) -> Result<Condition, Refusal> {
+        let wanted = without_empty_words(name, wanted)?;
         let key = name.replace('-', "_");
         let attribute = kind.attributes().into_iter().find(|doc| doc.name.replace('-', "_") == key);
         let rows = kind.facts.keywords.iter().filter(|(known, _)| *known == key);
         let mut keywords = Vec::from_iter(rows.flat_map(|(_, words)| words.iter().copied()));
         let is_known = !keywords.is_empty();
-        if key == "state" && wanted == "no" && is_known {
+        if key == "state" && matches!(wanted, "no" | "none") && is_known {
             return Err(unknown("value", wanted, &keywords));
         }
-        if key == "ip"
-            && !wanted.split(',').all(|word| matches!(word, "" | "no" | "none") || word.parse::<IpAddr>().is_ok())
+        if key == "ip" && !wanted.split(',').all(|word| matches!(word, "no" | "none") || word.parse::<IpAddr>().is_ok())
         {
             return Err(Refusal::invalid(format!("invalid value '{}': expected an IP address", shown(wanted))));
         }
@@ -106,6 +134,7 @@ impl Condition {
             is_duration,
             is_known,
             refusal: None,
+            unknown_names: Vec::new(),
         };
         // 0 stands for "off", and a size without a unit is the usual mistake.
         let bounds = attribute.and_then(|doc| doc.bounds).unwrap_or_default();
@@ -118,6 +147,17 @@ impl Condition {
         }
         condition.parsed = condition.parse_as_attribute(kind)?;
         Ok(condition)
+    }
+
+    fn find_unknown_names(&self, kind: &KindDoc, is_missing: IsMissing<'_>) -> Vec<String> {
+        let Some((_, directory)) = REFERENCES.iter().find(|(key, _)| *key == self.name) else { return Vec::new() };
+        // A storage's `pool=` is Ceph's.
+        if kind.directory == "storage" {
+            return Vec::new();
+        }
+        let is_keyword = |word: &str| self.is_default(word) || self.name == "storage" && word == "shared";
+        let names = self.wanted.split(',').filter(|word| !is_keyword(word));
+        names.filter(|name| is_missing(directory, name)).map(str::to_owned).collect()
     }
 
     /// Empty for the values that only a condition can have.
@@ -151,6 +191,9 @@ impl Condition {
         let mut values =
             Vec::from_iter(self.keys.iter().filter_map(|key| parts.iter().flatten().find_map(|part| part.get(key))));
         self.is_known |= !values.is_empty();
+        let mut unknown_names = std::mem::take(&mut self.unknown_names);
+        unknown_names.retain(|name| !values.iter().any(|value| self.equals(value, name) == Ok(true)));
+        self.unknown_names = unknown_names;
         // A VM's `nics` and `ssh_keys` hide the lists of the same names in its spec.
         let lists = self.keys.iter().filter_map(|key| object.get("spec")?.get(key)).filter(|value| value.is_array());
         if values.iter().copied().chain(lists).any(|value| self.equals_parsed(value)) {
@@ -158,7 +201,8 @@ impl Condition {
         }
         values.retain(|value| !value.is_null() && *value != "");
         if values.is_empty() {
-            return self.wanted.split(',').chain([&*self.wanted]).any(|word| self.is_default(word));
+            let words = self.wanted.split(',').filter(|word| !word.is_empty());
+            return words.chain([&*self.wanted]).any(|word| self.is_default(word));
         }
         let outcomes = values.iter().map(|value| self.equals(value, &self.wanted)).collect::<Result<Vec<_>, _>>();
         match outcomes {
@@ -195,8 +239,7 @@ impl Condition {
     fn equals(&self, value: &Value, wanted: &str) -> Result<bool, Refusal> {
         Ok(match value {
             Value::Array(items) if items.is_empty() => {
-                // `egress=none` is a rule, and means the opposite of having none.
-                wanted.is_empty() || wanted == "none" && !matches!(self.name.as_str(), "egress" | "allow")
+                wanted.is_empty() || wanted == "none" && !RULE_LISTS.contains(&&*self.name)
             }
             _ if wanted.is_empty() => false,
             Value::Bool(flag) => yes_no::parse(wanted)? == *flag,
@@ -215,6 +258,22 @@ impl Condition {
             Value::Null => false,
         })
     }
+}
+
+/// An empty word is probably an unset variable of the shell. The result is empty only for [`NO_RULES`].
+fn without_empty_words<'w>(name: &str, wanted: &'w str) -> Result<&'w str, Refusal> {
+    let is_rule_list = RULE_LISTS.contains(&name);
+    if is_rule_list && wanted == NO_RULES {
+        return Ok("");
+    }
+    // A text may have any commas.
+    let is_text = matches!(name, "note" | "cmd" | "argv" | "entrypoint" | "env");
+    if wanted.is_empty() || !is_text && wanted.split(',').any(str::is_empty) {
+        let word = if is_rule_list { NO_RULES } else { "none" };
+        let name = shown(name);
+        return Err(Refusal::invalid(format!("invalid value: it is empty; {name}={word} selects those without one")));
+    }
+    Ok(wanted)
 }
 
 /// `*` stands for any text, and `?` for any one character.
@@ -243,6 +302,9 @@ fn canonical(wanted: &str, keywords: &[&str]) -> Result<String, Refusal> {
         return Ok(yes_no::print(yes_no::parse(wanted)?).to_owned());
     }
     let wanted = wanted.to_lowercase();
+    if wanted == "none" {
+        return Ok(wanted);
+    }
     match wanted.split(',').find(|word| !keywords.contains(word)) {
         Some(word) if !keywords.contains(&&*wanted) => Err(unknown("value", word, keywords)),
         _ => Ok(wanted),

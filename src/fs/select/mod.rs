@@ -14,7 +14,7 @@ use blixard_engine_state::Guest;
 use blixard_fs_tree::{Completion, Handle, OpenMode, QidPath, Tree};
 use blixard_text::{Attr, Refusal, attrs, unknown};
 use bytes::Bytes;
-use filter::Filter;
+use filter::{Filter, IsMissing};
 use serde_json::Value;
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ impl SelectHandle {
             // A guest's tree has no other `json` file of a kind.
             kinds.retain(|kind| kind.directory == "vms");
         }
-        let (kind, mut filter) = parse(kinds, request)?;
+        let (kind, mut filter) = parse(kinds, request, &|directory, name| self.is_missing(directory, name))?;
         let json = self.open_json(&kind)?;
         let mut selected = String::new();
         let mut unparsed: Vec<u8> = Vec::new();
@@ -81,16 +81,22 @@ impl SelectHandle {
     }
 
     fn open_json(&self, kind: &KindDoc) -> Result<Arc<dyn Handle>, Refusal> {
-        let tree: &dyn Tree = &self.open.server;
-        let mut file = QidPath::ROOT;
-        for name in kind.directory.split('/').chain(["json"]) {
-            file = tree.walk(&self.open.caller, file, name)?;
-        }
-        Ok(tree.open(&self.open.caller, file, OpenMode { read: true, ..OpenMode::default() })?.handle)
+        let (server, caller) = (&self.open.server, &self.open.caller);
+        let file = server.walk(caller, self.find(&kind.directory)?, "json")?;
+        Ok(server.open(caller, file, OpenMode { read: true, ..OpenMode::default() })?.handle)
+    }
+
+    /// False if the directory is hidden from the caller.
+    fn is_missing(&self, directory: &str, name: &str) -> bool {
+        self.find(directory).is_ok_and(|directory| self.open.server.walk(&self.open.caller, directory, name).is_err())
+    }
+
+    fn find(&self, path: &str) -> Result<QidPath, Refusal> {
+        path.split('/').try_fold(QidPath::ROOT, |parent, name| self.open.server.walk(&self.open.caller, parent, name))
     }
 }
 
-fn parse(mut kinds: Vec<KindDoc>, request: &[u8]) -> Result<(KindDoc, Filter), Refusal> {
+fn parse(mut kinds: Vec<KindDoc>, request: &[u8], is_missing: IsMissing<'_>) -> Result<(KindDoc, Filter), Refusal> {
     if request.len() > LINE_BYTES_MAX {
         return Err(Refusal::invalid(format!("invalid line: the limit is {LINE_BYTES_MAX} bytes")));
     }
@@ -102,7 +108,7 @@ fn parse(mut kinds: Vec<KindDoc>, request: &[u8]) -> Result<(KindDoc, Filter), R
         return Err(unknown("directory", directory, &Vec::from_iter(kinds.iter().map(|kind| &*kind.directory))));
     };
     let kind = kinds.swap_remove(index);
-    let filter = Filter::parse(&kind, conditions)?;
+    let filter = Filter::parse(&kind, conditions, is_missing)?;
     Ok((kind, filter))
 }
 

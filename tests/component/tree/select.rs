@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, read_all, write};
 use blixard_fs_tree::OpenMode;
-use blixard_text::Refusal;
+use blixard_text::{Code, Refusal};
 
 async fn select(cluster: &Cluster, uid: u32, line: &str) -> Result<String, Refusal> {
     let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
@@ -67,4 +67,37 @@ async fn a_value_selects_the_object_that_was_created_with_it() {
         assert_eq!(select(&cluster, 0, line).await.unwrap(), selected, "{line}");
     }
     assert!(select(&cluster, 0, "vms mac=BC:24").await.unwrap_err().message.starts_with("mac=: invalid"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_value_or_an_unknown_name_is_refused() {
+    let cluster = Cluster::new().await;
+    cluster.create_vm("image=tiny").await;
+    cluster.create_vm("image=tiny tags=a note=b, egress=none users=ann").await;
+    cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true\n").await.unwrap();
+    for kind in ["vms", "jobs", "volumes", "images", "nodes", "users"] {
+        for condition in ["name=", "state=''", "owner=", "owner=ann,", "owner=anne", "owner=ann,anne"] {
+            let refusal = select(&cluster, 0, &format!("{kind} {condition}")).await.unwrap_err();
+            assert_eq!(refusal.code, Code::Invalid, "{kind} {condition}");
+        }
+    }
+    let of_vms = ["tag=", "tag=,a", "egress=", "users=anne", "node=alhpa", "image=tine", "pool=x", "storage=x"];
+    for line in of_vms.map(|condition| format!("vms {condition}")).into_iter().chain(["jobs queue=x".to_owned()]) {
+        assert_eq!(select(&cluster, 0, &line).await.unwrap_err().code, Code::Invalid, "{line}");
+    }
+    for (line, selected) in [
+        ("vms tag=none", "1\n"),
+        ("vms note=none", "1\n"),
+        ("vms note=b,", "2\n"),
+        ("vms health=none", "1\n2\n"),
+        ("vms egress=unset", "1\n"),
+        ("vms egress=none", "2\n"),
+        ("vms tag=unused", ""),
+        ("vms owner=vic", ""),
+        ("vms users=ann", "2\n"),
+        ("vms storage=shared", ""),
+        ("jobs owner=ann,vic", "1\n"),
+    ] {
+        assert_eq!(select(&cluster, 0, line).await.unwrap(), selected, "{line}");
+    }
 }
