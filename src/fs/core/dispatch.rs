@@ -72,6 +72,10 @@ impl Tree for Server {
         readdir::readdir(self, caller, dir, after, visit)
     }
 
+    fn remote_entries(&self, caller: &Caller, dir: QidPath) -> Completion<Vec<DirEntry>> {
+        readdir::remote_entries(self, caller, dir)
+    }
+
     fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
         match self.resolve(&self.state(), caller, qid_path)? {
             Resolved::Link(_) => Ok(QidParts::unpack(qid_path).object.to_string()),

@@ -6,11 +6,11 @@
 use super::qid::{LINK, QidParts};
 use super::resolve::Resolved;
 use super::server::Server;
-use super::table::{FileDef, KindTable, Layout, MemberScope, Subdirectory};
+use super::table::{FileDef, KindTable, Layout, MemberScope, RemoteMembers, RequestContext};
 use crate::access::confinement::is_visible;
 use crate::access::confinement::visible_ids;
 use blixard_engine_state::State;
-use blixard_fs_tree::{Caller, DirEntry, FileKind, QidPath};
+use blixard_fs_tree::{Caller, Completion, DirEntry, FileKind, QidPath};
 use blixard_text::{Code, Refusal};
 
 const SUBDIRECTORY_COOKIE_BASE: u64 = 1 << 8;
@@ -52,7 +52,7 @@ pub(super) fn readdir(
         }
         Resolved::Subdirectory(directory, _, None) => {
             let scope = MemberScope { server, state: &state, caller, object: parts.object };
-            visit_after(files(directory.files, parts).chain(members(directory, &scope, parts)), after, visit);
+            visit_after(files(directory.files, parts).chain(members((directory.members)(&scope), parts)), after, visit);
         }
         Resolved::Subdirectory(directory, _, Some(_)) => {
             visit_after(files(directory.member_files, parts), after, visit)
@@ -62,6 +62,27 @@ pub(super) fn readdir(
         }
     }
     Ok(())
+}
+
+pub(super) fn remote_entries(server: &Server, caller: &Caller, dir: QidPath) -> Completion<Vec<DirEntry>> {
+    let parts = QidParts::unpack(dir);
+    let asking = if parts.member == 0 { remote_members(server, caller, dir) } else { None };
+    match asking {
+        Some(asking) => Completion::Later(Box::pin(async move { Ok(members(asking.await?, parts).collect()) })),
+        None => Completion::Now(Ok(Vec::new())),
+    }
+}
+
+/// None unless this is a subdirectory whose members another node has, or the directory of such a member.
+pub(super) fn remote_members(server: &Server, caller: &Caller, dir: QidPath) -> Option<RemoteMembers> {
+    let parts = QidParts::unpack(dir);
+    let directory = server.layout().kind(parts.kind)?.subdirectory_at(parts)?;
+    if parts.file != directory.number {
+        return None;
+    }
+    let state = server.state();
+    server.resolve(&state, caller, dir).ok()?;
+    (directory.remote_members)(&RequestContext::new(server, &state, caller, parts))
 }
 
 fn visit_after(entries: impl Iterator<Item = DirEntry>, after: u64, visit: Visitor<'_>) {
@@ -107,8 +128,8 @@ fn subdirectories(kind: &KindTable, object: QidParts) -> impl Iterator<Item = Di
     })
 }
 
-fn members(directory: &Subdirectory, scope: &MemberScope<'_>, parts: QidParts) -> impl Iterator<Item = DirEntry> {
-    (directory.members)(scope).into_iter().filter_map(move |(member, name)| {
+fn members(members: Vec<(u64, String)>, parts: QidParts) -> impl Iterator<Item = DirEntry> {
+    members.into_iter().filter_map(move |(member, name)| {
         Some(directory_entry(name, parts.member_path(member)?, OBJECT_COOKIE_BASE + member))
     })
 }

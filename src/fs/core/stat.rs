@@ -6,13 +6,13 @@ use super::resolve::Resolved;
 use super::server::Server;
 use super::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::text_files::NoText;
-use super::{permissions, text_files};
+use super::{permissions, readdir, text_files};
 use crate::access::confinement::{self, is_visible};
 use crate::access::privacy::Reader;
 use crate::forward;
 use blixard_engine_state::uncommitted::UNCOMMITTED_SEQ;
 use blixard_engine_state::{JobId, LastChange, NodeId, State, VmId, VolumeId};
-use blixard_fs_tree::{Behaviour, Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat};
+use blixard_fs_tree::{Behaviour, Caller, Completion, FileKind, QidInfo, QidPath, Sizing, Stat, gone};
 use blixard_text::Refusal;
 use bytes::Bytes;
 use std::hash::{DefaultHasher, Hasher};
@@ -32,6 +32,16 @@ pub(super) fn stat(server: &Server, caller: &Caller, qid_path: QidPath) -> Resul
 }
 
 pub(super) fn exact_stat(server: &Server, caller: &Caller, qid_path: QidPath) -> Completion<Stat> {
+    let member = QidParts::unpack(qid_path).member;
+    if member != 0
+        && let Some(members) = readdir::remote_members(server, caller, qid_path)
+    {
+        let found = stat(server, caller, qid_path);
+        return Completion::Later(Box::pin(async move {
+            let exists = members.await?.iter().any(|(number, _)| *number == member);
+            if exists { found } else { Err(gone()) }
+        }));
+    }
     let missing = match stat_in(server, &server.state(), caller, qid_path) {
         Ok((_, Some(missing))) => missing,
         complete => return Completion::Now(complete.map(|(stat, _)| stat)),

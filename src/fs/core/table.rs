@@ -12,6 +12,7 @@ use blixard_fs_tree::{Behaviour, Caller, Handle, OpenMode, QidPath};
 use blixard_text::Refusal;
 use blixard_text::attrs::{Attr, AttrLine};
 use blixard_util::clock::HybridTime;
+use futures::future::BoxFuture;
 use std::sync::Arc;
 
 /// The tables of a whole tree.
@@ -384,6 +385,8 @@ pub(crate) struct Subdirectory {
     pub(crate) member_files: &'static [FileDef],
     /// The numbers and names of the members that the caller sees, ordered by number.
     pub(crate) members: fn(&MemberScope<'_>) -> Vec<(u64, String)>,
+    /// Asks another node for the same, if only that one knows the members. `find` then takes any name on trust.
+    pub(crate) remote_members: fn(&RequestContext<'_>) -> Option<RemoteMembers>,
     /// The number of the member with this name.
     pub(crate) find: fn(&MemberScope<'_>, &str) -> Option<u64>,
     /// The name of the member with this number, if the caller sees it.
@@ -391,6 +394,8 @@ pub(crate) struct Subdirectory {
     /// Builds the command for rmdir of a member, from the object's id and the member's name.
     pub(crate) delete: Option<fn(u64, String) -> Command>,
 }
+
+pub(crate) type RemoteMembers = BoxFuture<'static, Result<Vec<(u64, String)>, Refusal>>;
 
 impl Subdirectory {
     /// The files of the subdirectory or of a member, whichever `parts` lies in.

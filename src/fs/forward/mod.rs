@@ -16,6 +16,7 @@ use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open as flags;
 use blixard_text::{Code, Refusal, message};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use peer_pool::{PeerConnection, PeerKey};
 use std::sync::Arc;
@@ -31,6 +32,9 @@ pub(super) const READ_TIMEOUT: ReadTimeout = Some(Duration::from_secs(10));
 
 /// The timeout for opening a file on a node that is marked lost.
 const LOST_NODE_OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// One reply of this size lists the most sessions that a VM can have.
+const LISTING_BYTES: u32 = 32 << 10;
 
 /// A file on another node, opened at its first use.
 struct ForwardedFile {
@@ -183,6 +187,21 @@ pub(super) fn open_at(
     Ok(Arc::new(ForwardedStream(forwarded_file(request, node, path, mode, read_timeout, misrouted)?)))
 }
 
+/// The names in a short directory of another node.
+pub(super) fn list_at(
+    request: &RequestContext<'_>,
+    node: &Node,
+    path: String,
+) -> BoxFuture<'static, Result<Vec<String>, Refusal>> {
+    let moved = || format!("the directory has moved to node '{}'; try again", node.name);
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let directory = forwarded_file(request, node, path, mode, READ_TIMEOUT, moved);
+    Box::pin(async move {
+        let directory = directory?;
+        directory.open.record_error(directory.list().await)
+    })
+}
+
 fn forwarded_file(
     request: &RequestContext<'_>,
     node: &Node,
@@ -260,6 +279,12 @@ impl ForwardedFile {
         let data = peer.explained(&self.path, read).await.map_err(|error| self.to_refusal(&error))?;
         *self.cursor.lock() = from + data.len() as u64;
         Ok(data)
+    }
+
+    async fn list(&self) -> Result<Vec<String>, Refusal> {
+        let (_, directory) = self.remote().await?;
+        let entries = directory.list(0, LISTING_BYTES).await.map_err(|error| self.to_refusal(&error))?;
+        Ok(entries.into_iter().map(|entry| entry.name).collect())
     }
 
     /// Passes on a request that does not use the cursor.

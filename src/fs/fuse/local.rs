@@ -2,7 +2,8 @@
 
 use super::mountable::{Attributes, BLOCK_BYTES, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use blixard_fs_tree::{
-    Behaviour, Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Sizing, Stat, Tree,
+    Behaviour, Caller, Completion, CreateKind, Credential, DirEntry, FileKind, OpenMode, OpenedFile, QidPath, Sizing,
+    Stat, Tree,
 };
 use blixard_text::Refusal;
 use rustix::fs::FileType;
@@ -46,18 +47,25 @@ impl LocalTree {
     fn stat(&self, caller: &Caller, inode: u64) -> Result<Attributes, Refusal> {
         self.0.stat(caller, QidPath(inode)).map(|stat| attributes(&stat))
     }
+}
 
-    fn list_all(&self, caller: &Caller, dir: QidPath, offset: u64, listing: &mut ReaddirBuffer) -> Result<(), Refusal> {
-        let parent = self.0.walk(caller, dir, "..").unwrap_or(QidPath::ROOT);
-        for (cookie, name, qid_path) in [(1, ".", dir), (DOTS, "..", parent)] {
-            if offset < cookie && !listing.push(name, qid_path.0, type_bits(FileKind::Directory), cookie) {
-                return Ok(());
-            }
+fn list_all(
+    tree: &dyn Tree,
+    caller: &Caller,
+    dir: QidPath,
+    offset: u64,
+    remote: Vec<DirEntry>,
+    listing: &mut ReaddirBuffer,
+) -> Result<(), Refusal> {
+    let parent = tree.walk(caller, dir, "..").unwrap_or(QidPath::ROOT);
+    for (cookie, name, qid_path) in [(1, ".", dir), (DOTS, "..", parent)] {
+        if offset < cookie && !listing.push(name, qid_path.0, type_bits(FileKind::Directory), cookie) {
+            return Ok(());
         }
-        self.0.readdir(caller, dir, offset.saturating_sub(DOTS), &mut |entry| {
-            listing.push(&entry.name, entry.qid_path.0, type_bits(entry.kind), entry.cookie + DOTS)
-        })
     }
+    tree.readdir_with(caller, dir, offset.saturating_sub(DOTS), remote, &mut |entry| {
+        listing.push(&entry.name, entry.qid_path.0, type_bits(entry.kind), entry.cookie + DOTS)
+    })
 }
 
 impl Mountable for LocalTree {
@@ -88,8 +96,9 @@ impl Mountable for LocalTree {
         offset: u64,
         mut listing: ReaddirBuffer,
     ) -> Completion<ReaddirBuffer> {
-        let listed = self.list_all(&self.caller(uid), QidPath(inode), offset, &mut listing);
-        Completion::Now(listed.map(|()| listing))
+        let (tree, caller, dir) = (self.0.clone(), self.caller(uid), QidPath(inode));
+        let remote = tree.remote_entries(&caller, dir);
+        remote.and_then(move |remote| list_all(&*tree, &caller, dir, offset, remote, &mut listing).map(|()| listing))
     }
 
     fn readlink(&self, uid: u32, inode: u64) -> Completion<String> {

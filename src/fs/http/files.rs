@@ -40,6 +40,8 @@ pub(super) struct ReadOptions {
 pub(super) async fn read(access: Access, path: &str, options: ReadOptions) -> Result<Response, Refusal> {
     let (file, _name) = resolve(&*access.tree, &access.caller, path)?;
     if file.kind == FileKind::Directory {
+        // Only a stat finds out whether a directory of another node exists.
+        access.tree.exact_stat(&access.caller, file.qid_path).resolve().await?;
         return respond(list(access, file.qid_path), TEXT_TYPE, false).await;
     }
     let mode = OpenMode { read: true, nonblock: options.nonblock, ..OpenMode::default() };
@@ -195,7 +197,8 @@ fn list(access: Access, directory: QidPath) -> Chunks {
     let next = move |(access, after): (Access, u64)| async move {
         access.recheck()?;
         let (mut text, mut last) = (String::new(), after);
-        access.tree.readdir(&access.caller, directory, after, &mut |entry| {
+        let remote = access.tree.remote_entries(&access.caller, directory).resolve().await?;
+        access.tree.readdir_with(&access.caller, directory, after, remote, &mut |entry| {
             text.push_str(&entry.name);
             text.push_str(if entry.kind == FileKind::Directory { "/\n" } else { "\n" });
             last = entry.cookie;

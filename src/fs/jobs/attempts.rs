@@ -18,6 +18,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     member_label: "N",
     member_files: FILES,
     members: |scope| listed(scope).map(|attempt| (attempt, attempt.to_string())).collect(),
+    remote_members: |_| None,
     find: |scope, name| listed(scope).find(|attempt| attempt.to_string() == name),
     member_name: |scope, attempt| listed(scope).contains(&attempt).then(|| attempt.to_string()),
     delete: None,

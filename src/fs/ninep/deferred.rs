@@ -4,7 +4,7 @@ use super::error::RequestError;
 use super::pending::{CompletedRequest, RequestFuture, RequestKind, RequestResult};
 use super::responder::Responder;
 use super::session::NinepSession;
-use blixard_fs_tree::Stat;
+use blixard_fs_tree::{Completion, DirEntry, Stat};
 use blixard_ninep::frame::FrameWriter;
 use blixard_ninep::{Malformed, Reply};
 use blixard_text::{Code, Refusal};
@@ -43,9 +43,31 @@ impl NinepSession {
         self.check_can_defer(RequestKind::Stat)?;
         let work: RequestFuture = Box::pin(async move {
             let stat = stat.await?;
-            Ok(RequestResult::Reply(Box::new(move |responder: &mut Responder<'_>| send(&stat, responder))))
+            Ok(RequestResult::Reply(Box::new(move |_, responder| send(&stat, responder))))
         });
         self.defer(tag, RequestKind::Stat, None, work)
+    }
+
+    /// Runs `list` once the entries that another node has for this directory are known.
+    pub(super) fn with_remote_entries(
+        &mut self,
+        fid: u32,
+        responder: &mut Responder<'_>,
+        list: impl FnOnce(&mut NinepSession, Vec<DirEntry>, &mut Responder<'_>) -> Result<(), RequestError> + Send + 'static,
+    ) -> Result<(), RequestError> {
+        let directory = self.fids.get(fid)?.directory()?;
+        let asking = match self.tree.remote_entries(&directory.caller, directory.qid_path) {
+            Completion::Now(remote) => return list(self, remote?, responder),
+            Completion::Later(asking) => asking,
+        };
+        // As a read, it is cancelled with its fid.
+        let kind = RequestKind::Read { count: 0 };
+        self.check_can_defer(kind)?;
+        let work: RequestFuture = Box::pin(async move {
+            let remote = asking.await?;
+            Ok(RequestResult::Reply(Box::new(move |session, responder| list(session, remote, responder))))
+        });
+        self.defer(responder.tag, kind, Some(fid), work)
     }
 
     /// Checks that the limits allow this request to be deferred, in case it blocks.
@@ -83,7 +105,7 @@ impl NinepSession {
     }
 
     fn send_result(
-        &self,
+        &mut self,
         result: RequestResult,
         kind: RequestKind,
         fid: Option<u32>,
@@ -97,7 +119,7 @@ impl NinepSession {
             (RequestResult::Wrote(count), _) => responder.send_write(count),
             (RequestResult::Removed, RequestKind::Unlinkat) => responder.send(&Reply::Unlinkat {}),
             (RequestResult::Removed, _) => responder.send(&Reply::Remove {}),
-            (RequestResult::Reply(send), _) => send(responder),
+            (RequestResult::Reply(send), _) => send(self, responder),
         }
     }
 }

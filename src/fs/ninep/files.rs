@@ -98,7 +98,9 @@ impl NinepSession {
         let fid = self.fids.get(number)?;
         // Only 9P2000.L has Treaddir. The older dialects list a directory by reading it.
         if responder.dialect != Dialect::L && matches!(fid.open, Some(OpenFid::Directory(_))) {
-            return self.read_directory(number, offset, count, responder);
+            return self.with_remote_entries(number, responder, move |session, remote, to| {
+                session.read_directory(number, offset, count, remote, to)
+            });
         }
         let OpenFile { handle, mode, .. } = open_file_of(fid, number)?;
         if !mode.read {
@@ -195,6 +197,7 @@ impl NinepSession {
         number: u32,
         offset: u64,
         count: u32,
+        remote: Vec<DirEntry>,
         responder: &mut Responder<'_>,
     ) -> Result<(), RequestError> {
         let fid = self.fids.get(number)?.directory()?;
@@ -217,7 +220,7 @@ impl NinepSession {
         }
         let after = if matches!(offset, DOT | DOT_DOT) { 0 } else { offset };
         if !records.full {
-            self.tree.readdir(&fid.caller, fid.qid_path, after, &mut |entry: DirEntry| {
+            self.tree.readdir_with(&fid.caller, fid.qid_path, after, remote, &mut |entry: DirEntry| {
                 records.push(entry.qid_path, entry.kind, entry.cookie, &entry.name)
             })?;
         }

@@ -5,7 +5,7 @@ use super::fids::{DirCursor, Fid, OpenFid};
 use super::responder::{Responder, qid};
 use super::session::NinepSession;
 use super::walk::check_name;
-use blixard_fs_tree::{Completion, CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
+use blixard_fs_tree::{Completion, CreateKind, DirEntry, FileKind, OpenMode, QidInfo, QidPath, Tree};
 use blixard_ninep::field::Field;
 use blixard_ninep::stat::{CountedStat, mode, open};
 use blixard_ninep::{Dialect, Extended, NumericId, Reply, Stat};
@@ -112,6 +112,7 @@ impl NinepSession {
         number: u32,
         offset: u64,
         count: u32,
+        remote: Vec<DirEntry>,
         responder: &mut Responder<'_>,
     ) -> Result<(), RequestError> {
         let capacity = usize::try_from(count).unwrap_or(usize::MAX).min(self.data_max());
@@ -120,7 +121,7 @@ impl NinepSession {
         }
         let mut bytes = std::mem::take(&mut self.scratch);
         bytes.clear();
-        let cursor = self.list_stats(number, offset, capacity, responder.dialect, &mut bytes);
+        let cursor = self.list_stats(number, offset, capacity, remote, responder.dialect, &mut bytes);
         let data = bytes.split().freeze();
         self.scratch = bytes;
         let after = cursor?;
@@ -136,6 +137,7 @@ impl NinepSession {
         number: u32,
         offset: u64,
         capacity: usize,
+        remote: Vec<DirEntry>,
         dialect: Dialect,
         bytes: &mut BytesMut,
     ) -> Result<u64, RequestError> {
@@ -151,7 +153,7 @@ impl NinepSession {
             }
         };
         let mut full = false;
-        self.tree.readdir(&fid.caller, fid.qid_path, after, &mut |entry| {
+        self.tree.readdir_with(&fid.caller, fid.qid_path, after, remote, &mut |entry| {
             // Skip entries that were removed after the listing started.
             if (entry.kind != FileKind::Link || dialect != Dialect::Plain)
                 && let Ok(stat) = self.tree.stat(&fid.caller, entry.qid_path)

@@ -3,6 +3,7 @@
 use super::error::RequestError;
 use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
 use super::responder::Responder;
+use super::session::NinepSession;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, Aborted, BoxFuture};
@@ -20,7 +21,7 @@ pub(super) enum RequestResult {
     Reply(SendReply),
 }
 
-pub(super) type SendReply = Box<dyn FnOnce(&mut Responder<'_>) -> Result<(), RequestError> + Send>;
+pub(super) type SendReply = Box<dyn FnOnce(&mut NinepSession, &mut Responder<'_>) -> Result<(), RequestError> + Send>;
 
 pub(super) type RequestFuture = BoxFuture<'static, Result<RequestResult, Refusal>>;
 

@@ -149,7 +149,9 @@ impl NinepSession {
             Lopen { fid, flags } => self.lopen(fid, flags, responder),
             Read { fid, offset, count } => self.read(fid, offset, count, responder),
             Write { fid, offset, data } => self.write(fid, offset, data.0, responder),
-            Readdir { fid, offset, count } => self.readdir(fid, offset, count, responder),
+            Readdir { fid, offset, count } => self.with_remote_entries(fid, responder, move |session, remote, to| {
+                session.readdir(fid, offset, count, remote, to)
+            }),
             Clunk { fid } => self.clunk(fid, responder),
             Remove { fid } => self.remove(fid, responder),
             Unlinkat { dirfid, name, flags } => self.unlinkat(dirfid, name, flags, responder),

@@ -74,6 +74,7 @@ static HISTORY: Subdirectory = Subdirectory {
     member_label: "SERIAL",
     member_files: VERSION_FILES,
     members: versions::members,
+    remote_members: |_| None,
     find: versions::find,
     member_name: versions::member_name,
     delete: None,

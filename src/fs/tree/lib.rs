@@ -186,9 +186,17 @@ impl<T> Completion<T> {
         T: 'static,
         U: 'static,
     {
+        self.and_then(|value| Ok(convert(value)))
+    }
+
+    pub fn and_then<U>(self, convert: impl FnOnce(T) -> Result<U, Refusal> + Send + 'static) -> Completion<U>
+    where
+        T: 'static,
+        U: 'static,
+    {
         match self {
-            Completion::Now(result) => Completion::Now(result.map(convert)),
-            Completion::Later(wait) => Completion::Later(Box::pin(async move { wait.await.map(convert) })),
+            Completion::Now(result) => Completion::Now(result.and_then(convert)),
+            Completion::Later(wait) => Completion::Later(Box::pin(async move { wait.await.and_then(convert) })),
         }
     }
 }
@@ -328,7 +336,8 @@ pub trait Tree: Send + Sync + 'static {
     /// The size is 0 for a file whose contents would have to be loaded first.
     fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal>;
 
-    /// Like `stat`, but waits for such a file to be loaded. tar and rsync read no more than the size.
+    /// Like `stat`, but waits for such a file to be loaded: tar and rsync read no more than the size. It also fails for
+    /// a directory that `walk` has taken on trust, and that is not among the `remote_entries`.
     fn exact_stat(&self, caller: &Caller, qid_path: QidPath) -> Completion<Stat> {
         Completion::Now(self.stat(caller, qid_path))
     }
@@ -357,6 +366,31 @@ pub trait Tree: Send + Sync + 'static {
         after: u64,
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> Result<(), Refusal>;
+
+    /// The entries of `dir` that only another node knows, which `readdir` therefore lacks. They come last.
+    fn remote_entries(&self, _caller: &Caller, _dir: QidPath) -> Completion<Vec<DirEntry>> {
+        Completion::Now(Ok(Vec::new()))
+    }
+
+    /// `readdir`, followed by the result of `remote_entries`.
+    fn readdir_with(
+        &self,
+        caller: &Caller,
+        dir: QidPath,
+        after: u64,
+        remote: Vec<DirEntry>,
+        visit: &mut dyn FnMut(DirEntry) -> bool,
+    ) -> Result<(), Refusal> {
+        let mut wants_more = true;
+        self.readdir(caller, dir, after, &mut |entry| {
+            wants_more = visit(entry);
+            wants_more
+        })?;
+        if wants_more {
+            remote.into_iter().filter(|entry| entry.cookie > after).all(visit);
+        }
+        Ok(())
+    }
 
     /// A link's target. It contains no slash: it names an object in the same directory.
     fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;

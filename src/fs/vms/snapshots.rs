@@ -19,6 +19,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     member_label: "NAME",
     member_files: SNAPSHOT_FILES,
     members,
+    remote_members: |_| None,
     find,
     member_name,
     delete: Some(removal),

@@ -1,7 +1,7 @@
 //! `vms/ID/exec`: commands in a guest.
 //!
 //! A write to `new` starts a session, which is a directory `N` until it has been unused for its linger time. Sessions
-//! exist only in the memory of the node that runs the VM, and only their creator sees them. Other nodes forward opens.
+//! exist only in the memory of the node that runs the VM, and only their creator sees them. Other nodes ask that one.
 
 mod ctl;
 mod dial;
@@ -20,7 +20,8 @@ pub(crate) use request::USAGE as NEW_USAGE;
 use crate::access::privacy::{Guests, Readers};
 use crate::core::row;
 use crate::core::table::FileContent::Stream;
-use crate::core::table::{FileDef, MemberScope, Subdirectory};
+use crate::core::table::{FileDef, MemberScope, RemoteMembers, RequestContext, Subdirectory};
+use crate::forward;
 use blixard_engine_state::{AccessTarget, Permission, VmId};
 use blixard_fs_tree::Behaviour;
 
@@ -32,6 +33,7 @@ pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     member_label: "N",
     member_files: SESSION_FILES,
     members,
+    remote_members,
     find,
     member_name,
     delete: None,
@@ -63,12 +65,24 @@ fn members(scope: &MemberScope<'_>) -> Vec<(u64, String)> {
     numbers.into_iter().filter_map(|number| Some((number, member_name(scope, number)?))).collect()
 }
 
+fn remote_members(request: &RequestContext<'_>) -> Option<RemoteMembers> {
+    let vm = request.state.vms.get(VmId(request.object))?;
+    if !vm.power.is_active() || !request.state.may(&request.caller.user, AccessTarget::Vm(vm.id), Permission::Use) {
+        return None;
+    }
+    let node = request.state.nodes.get(vm.power.node().filter(|node| *node != request.server.node())?)?;
+    let listing = forward::list_at(request, node, format!("vms/{}/exec", vm.id));
+    Some(Box::pin(async move {
+        Ok(listing.await?.into_iter().filter_map(|name| Some((name.parse().ok()?, name))).collect())
+    }))
+}
+
 fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
     name.parse().ok().filter(|number| member_name(scope, *number).is_some_and(|found| found == name))
 }
 
-/// A lookup cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
-/// write finds out whether the session exists.
+/// A walk cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the stat, read or
+/// write that follows finds out whether the session exists.
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vms.get(VmId(scope.object))?;
     let exists = match vm.power.node() {

@@ -30,6 +30,17 @@ fn exec_and_cp_work_through_another_node() {
     let mut number = String::new();
     new.read_to_string(&mut number).unwrap();
     let file = |name: &str| format!("vms/web/exec/{}/{name}", number.trim());
+    // The session can be listed and found, and no other.
+    let number = number.trim();
+    for node in &nodes {
+        let names = std::fs::read_dir(node.path("vms/web/exec")).unwrap().map(|entry| entry.unwrap().file_name());
+        assert!(Vec::from_iter(names).contains(&number.into()));
+        assert!(node.blixard(&["ls", "vms/web/exec"]).contains(number));
+        assert!(node.path(&file("")).is_dir());
+        let unused = format!("vms/web/exec/{}", (number.parse::<u64>().unwrap() + 1000) % 1_000_000 + 1);
+        assert_eq!(node.path(&unused).metadata().unwrap_err().kind(), std::io::ErrorKind::NotFound);
+        assert!(!node.command(&["ls", &unused]).output().unwrap().status.success());
+    }
     std::fs::write(other.path(&file("in")), "").unwrap();
     assert_eq!(other.read(&file("out")), "0\n");
     assert_eq!(owner.read(&file("wait")), "0\n");
