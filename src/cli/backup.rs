@@ -6,7 +6,7 @@ use crate::vms::VmCommand;
 use blixard_backup::directory::DirectoryCommand;
 use blixard_backup::restore::{RestoreVm, list_directory, verify_directory};
 use blixard_backup::save::Backup;
-use blixard_client::view;
+use blixard_client::{Cluster, view};
 use blixard_command::failure::{Failure, explained};
 use blixard_command::output::{print_array, print_error};
 use clap::{Args, Subcommand};
@@ -76,6 +76,10 @@ impl List {
             return self.print(&COLUMNS, parse_table(&list_directory(dir)?).1).map(|()| ExitCode::SUCCESS);
         }
         let client = at.connect(false).await?;
+        client::fail_if_stale(&client, self.list_plans(&client)).await
+    }
+
+    async fn list_plans(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let plans = match &self.dir {
             Some(plan) => vec![plan.display().to_string()],
             None => Vec::from_iter(client.list::<view::Plan>("backups").await?.into_iter().map(|plan| plan.name)),
@@ -86,7 +90,7 @@ impl List {
         let mut rows = Vec::new();
         let mut exit_code = ExitCode::SUCCESS;
         for plan in plans {
-            match explained(&client, async { Ok(client.read(&format!("backups/{plan}/list")).await?) }).await {
+            match explained(client, async { Ok(client.read(&format!("backups/{plan}/list")).await?) }).await {
                 Ok(table) => {
                     for mut row in parse_table(&String::from_utf8_lossy(&table)).1 {
                         row.insert(1, plan.clone());

@@ -1,9 +1,10 @@
 //! The commands that talk to a running node. They are ordinary 9P clients.
 
 use super::files::{self, WaitTimeout};
+use super::token::TokenCommand;
 use super::{context, guest_access, history, image, job_link, jobs, secret, specs, vms};
 use blixard_client::Cluster;
-use blixard_command::failure::{Failure, explained};
+use blixard_command::failure::{Failure, at, explained};
 use blixard_command::output::{print, print_error, warn};
 use blixard_command::text::cat;
 use blixard_ninep::client::{ClientOptions, NodeList};
@@ -262,10 +263,25 @@ pub(super) enum ClientCommand {
     Tofu(super::tofu::TofuCommand),
     /// Issue, list and revoke tokens for HTTP
     #[command(subcommand)]
-    Token(super::token::TokenCommand),
+    Token(TokenCommand),
     /// The client side of `blixard cluster key rotate`.
     #[command(skip)]
     RotateKey,
+}
+
+impl ClientCommand {
+    /// Whether it only reports on the cluster's state. `status` is left out, because its report is the lost quorum.
+    fn is_query(&self) -> bool {
+        use ClientCommand::{Diff, Export, Inventory, Jobs, Object, Risks, Sql, SshConfig, Tofu, Token, Usage, Vm};
+        match self {
+            Export { .. } | Diff(_) | Inventory(_) | SshConfig(_) | Jobs { .. } | Sql(_) | Usage(_) | Tofu(_) => true,
+            Vm(command) => command.is_query(),
+            Object(command) => command.is_query(),
+            Risks(risks) => risks.is_query(),
+            Token(command) => matches!(command, TokenCommand::List { .. } | TokenCommand::Show { .. }),
+            _ => false,
+        }
+    }
 }
 
 /// Runs the command and reports a failure on standard error.
@@ -324,7 +340,22 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         _ => at.clone(),
     };
     let client = at.connect(large_messages).await?;
-    explained(&client, dispatch(at, &client, verb)).await
+    let command = explained(&client, dispatch(at, &client, verb));
+    if verb.is_query() { fail_if_stale(&client, command).await } else { command.await }
+}
+
+/// Runs a query, which then fails if its node was cut off. Old data is still of use to a person during an outage.
+pub(super) async fn fail_if_stale(
+    client: &Cluster,
+    query: impl Future<Output = Result<ExitCode, Failure>>,
+) -> Result<ExitCode, Failure> {
+    let stale_for = client.ninep().stale_for().await.map_err(at("me"))?;
+    let done = query.await;
+    let Some(age) = stale_for else { return done };
+    if let Err(failure) = done {
+        print_error(failure);
+    }
+    Err(Failure::Stale { age })
 }
 
 async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientCommand) -> Result<ExitCode, Failure> {

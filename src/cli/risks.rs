@@ -45,6 +45,10 @@ struct Selection {
 }
 
 impl Risks {
+    pub(super) fn is_query(&self) -> bool {
+        self.command.is_none()
+    }
+
     pub(super) async fn run(&self, client: &Cluster) -> Result<(), Failure> {
         match &self.command {
             Some(RisksCommand::Accept(selection)) => selection.write(client, "accept").await,

@@ -21,6 +21,11 @@ pub enum Failure {
     Connect { error: ConnectError },
     #[error("{0}")]
     Client(Error),
+    #[error(
+        "the result may be out of date: this node has had no quorum for {age}; give other nodes with --at, or see \
+         'blixard status'"
+    )]
+    Stale { age: String },
     #[error("{0}")]
     Context(String),
     #[error("{0}")]

@@ -465,7 +465,8 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("within", users::within(request.state, &caller.user))
         .line("authenticated-by", caller.authenticated_by)
         .optional_line("from", Some(&caller.from).filter(|from| !from.is_empty()))
-        .line("dialect", caller.dialect);
+        .line("dialect", caller.dialect)
+        .optional_line("stale", request.server.engine().stale_for().map(|age| duration::print(age.as_secs() * 1_000)));
     if !request.state.is_confined(&caller.user) {
         return Ok(text.print());
     }

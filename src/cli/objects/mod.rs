@@ -117,6 +117,10 @@ impl ObjectCommand {
         ObjectCommand { kind, action: Action::List(List::all(json)) }
     }
 
+    pub(super) fn is_query(&self) -> bool {
+        matches!(self.action, Action::List(_) | Action::Show(_) | Action::Members(_))
+    }
+
     pub(super) async fn run(&self, client: &Cluster) -> Result<ExitCode, Failure> {
         let kind = self.kind;
         match &self.action {

@@ -118,6 +118,13 @@ pub enum VmCommand {
     Migrate(migrate::Migrate),
 }
 
+impl VmCommand {
+    pub(super) fn is_query(&self) -> bool {
+        use snapshot::SnapshotCommand::{List, Show};
+        matches!(self, VmCommand::List(_) | VmCommand::Show(_) | VmCommand::Snapshot(List { .. } | Show { .. }))
+    }
+}
+
 pub(super) async fn run(client: &Cluster, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
         VmCommand::List(list) => list::run(client, list).await.map(|()| ExitCode::SUCCESS),

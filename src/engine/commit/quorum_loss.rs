@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long appends must have made no progress before requests are refused: several elections.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The start of the first append since the last one that committed. None if there was none.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ mod open;
 use crate::commit::change_watch::ChangeWatch;
 use crate::commit::metrics::CommitMetrics;
 use crate::commit::pending::{Receipt, SubmissionQueue};
-use crate::commit::quorum_loss::QuorumLossDetector;
+use crate::commit::quorum_loss::{QuorumLossDetector, STALL_TIMEOUT};
 use crate::commit::snapshots::FinalSnapshot;
 use crate::commit::view::{Events, View};
 use crate::failure::EngineFailure;
@@ -193,6 +193,11 @@ impl Engine {
     /// The time since this node last applied an entry.
     pub fn age(&self) -> Duration {
         self.shared.view.age()
+    }
+
+    /// The age of the state, if this node has had no quorum for longer than elections take.
+    pub fn stale_for(&self) -> Option<Duration> {
+        Some(self.age()).filter(|age| *age >= STALL_TIMEOUT && !self.health().quorum)
     }
 
     /// When this node applied an entry that has changed an object, in milliseconds by its clock. None for an old entry.

@@ -7,6 +7,7 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -32,10 +33,30 @@ impl NodeList {
         self.0.iter().any(|dial| matches!(dial, Dial::Tls { .. }))
     }
 
-    /// Connects and attaches to the first node that answers.
+    /// Connects and attaches to the first node that answers. A node that is cut off from its cluster is the last resort.
     pub async fn connect(&self, options: &ClientOptions) -> Result<Client, ConnectError> {
-        let connected = self.first_to_answer(None, |dial| Client::connect_with(dial, options)).await;
-        connected.map(|(_dial, client)| client)
+        let cut_off = OnceLock::new();
+        let connected = self.first_to_answer(None, |dial| self.connect_unless_stale(dial, options, &cut_off)).await;
+        match connected {
+            Ok((_dial, client)) => Ok(client),
+            Err(error) => cut_off.into_inner().ok_or(error),
+        }
+    }
+
+    /// The first node that is passed over goes into `cut_off`.
+    async fn connect_unless_stale(
+        &self,
+        dial: &Dial,
+        options: &ClientOptions,
+        cut_off: &OnceLock<Client>,
+    ) -> Result<Client, ClientError> {
+        let client = Client::connect_with(dial, options).await?;
+        let has_choice = self.0.len() > 1;
+        if has_choice && matches!(client.stale_for().await, Ok(Some(_))) {
+            cut_off.get_or_init(|| client);
+            return Err(ClientError::Closed("the node has no quorum".to_owned()));
+        }
+        Ok(client)
     }
 
     /// Runs `attempt` on the nodes in order until one succeeds. The node `lost` comes last. Attempts may overlap, so
@@ -71,6 +92,12 @@ impl NodeList {
 }
 
 impl Client {
+    /// The age of the node's data, such as `16s`, if the node is cut off from its cluster.
+    pub async fn stale_for(&self) -> Result<Option<String>, ClientError> {
+        let me = self.read_first("me").await?;
+        Ok(String::from_utf8_lossy(&me).lines().find_map(|line| Some(line.strip_prefix("stale ")?.trim().to_owned())))
+    }
+
     /// Waits briefly until the node has applied everything that is committed, so that a client that comes from another
     /// node sees its own writes.
     pub async fn catch_up(&self) {
