@@ -66,7 +66,13 @@ impl OpenPlan {
         let opening = mounted.open(self.reader.uid, self.reader.inode, self.mode);
         let is_job_output = self.blocking.is_some() && self.sizing == Some(Sizing::Growing);
         if !is_job_output {
-            return opening.map(|opened| (self, opened));
+            return opening.map(|opened| {
+                // Such a stream is only slow to begin. An open file is about to be read, so it can have its size.
+                if opened.stream && self.blocking.is_none() && self.sizing == Some(Sizing::Long) {
+                    self.sizing = Some(Sizing::Short);
+                }
+                (self, opened)
+            });
         }
         Completion::Later(Box::pin(async move {
             let opened = opening.resolve().await?;
@@ -107,10 +113,11 @@ impl OpenPlan {
         if !stream || self.writes == Some(Writes::Upload) {
             return KernelFile { file: OpenFile::Finite(handle), flags, measured: None };
         }
-        let sizing = self.sizing.filter(|sizing| *sizing != Sizing::Long);
-        let measured = sizing.map(|sizing| Arc::new(MeasuredStream::new(handle.clone(), sizing, self.reader, samples)));
-        if let (Some(Sizing::Short | Sizing::Sample), Some(short)) = (sizing, &measured) {
-            return KernelFile { file: OpenFile::Finite(short.handle.clone()), flags, measured };
+        let measure = |sizing| Arc::new(MeasuredStream::new(handle.clone(), sizing, self.reader, self.mode, samples));
+        let measured = self.sizing.map(measure);
+        let handle = measured.as_ref().map_or(handle, |measured| measured.handle.clone());
+        if matches!(self.sizing, Some(Sizing::Short | Sizing::Sample)) {
+            return KernelFile { file: OpenFile::Finite(handle), flags, measured };
         }
         let waits = self.blocking.filter(|_| !self.mode.nonblock);
         if self.can_seek() {
@@ -121,6 +128,7 @@ impl OpenPlan {
         }
         let file = match (waits, self.sizing) {
             (Some(kind), _) => OpenFile::BlockingStream(Arc::new(PollableFile::new(handle, kind, runtime))),
+            (None, Some(Sizing::Long)) => OpenFile::Finite(Arc::new(FullReads::new(handle, None))),
             (None, Some(_)) => OpenFile::Finite(Arc::new(FullReads::new(handle, measured.clone()))),
             (None, None) => OpenFile::Stream(handle),
         };

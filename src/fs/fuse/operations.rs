@@ -234,8 +234,11 @@ impl Filesystem for FuseFrontend {
             };
             if let Some(open) = open {
                 // Measuring a disk may take minutes, so it can be interrupted like a read.
+                let mounted = self.mounted.clone();
                 let measured =
-                    Completion::Later(Box::pin(async move { Ok(open.measure(found.resolve().await?).await) }));
+                    Completion::Later(Box::pin(
+                        async move { Ok(open.measure(&*mounted, found.resolve().await?).await) },
+                    ));
                 return self.responder.respond(request, RequestKind::Read, measured, reply, send);
             }
             let found =

@@ -16,8 +16,10 @@ pub(super) enum Program {
     RecursiveCopy,
     /// `rmdir`. The kernel rejects it on a symbolic link without asking the file system.
     Rmdir,
-    /// It may read no more than the size of a file.
+    /// It may read no more than the size of its open file.
     Archiver,
+    /// It may read no more than the size that the file had before the open.
+    EarlySizer,
     Other,
 }
 
@@ -31,12 +33,13 @@ impl Program {
             b"tail" if read("cmdline").split(|byte| *byte == 0).any(is_follow_option) => Program::Follower,
             b"cp" if read("cmdline").split(|byte| *byte == 0).any(is_recursive_option) => Program::RecursiveCopy,
             b"rmdir" => Program::Rmdir,
-            b"tar" | b"bsdtar" | b"cpio" | b"rsync" | b"git" | b"scp" => Program::Archiver,
+            b"tar" | b"rsync" | b"scp" => Program::Archiver,
+            b"bsdtar" | b"cpio" | b"git" => Program::EarlySizer,
             // A script has its own name in `comm`.
             _ if std::fs::read_link(format!("/proc/{pid}/exe"))
                 .is_ok_and(|path| path.to_string_lossy().contains("/python")) =>
             {
-                Program::Archiver
+                Program::EarlySizer
             }
             _ => Program::Other,
         }

@@ -2,6 +2,7 @@
 
 use blixard_fs_tree::{Completion, Handle, StreamRequest};
 use blixard_text::{Code, Refusal};
+use blixard_util::task::TaskKind;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ const BYTES_MAX: usize = 1 << 30;
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(2);
 const SAMPLES_MAX: usize = 16;
 
-#[derive(Clone)]
+static EXPIRY: TaskKind = TaskKind::new("fuse-sample-expiry");
+
 pub(super) struct ShortStream(Arc<Mutex<Contents>>);
 
 struct Contents {
@@ -73,23 +75,35 @@ pub(super) struct Reader {
     pub(super) inode: u64,
 }
 
-/// The samples that were taken for a stat. git and Python's tarfile read as many bytes as the stat before their open
+/// The streams that were measured for a stat. git and Python's tarfile read as many bytes as the stat before their open
 /// has reported.
 #[derive(Default)]
-pub(super) struct Samples(parking_lot::Mutex<VecDeque<(Reader, Instant, ShortStream)>>);
+pub(super) struct Samples(parking_lot::Mutex<VecDeque<Sample>>);
+
+struct Sample {
+    reader: Reader,
+    taken: Instant,
+    handle: Arc<dyn Handle>,
+}
 
 impl Samples {
-    pub(super) fn keep(&self, reader: Reader, sample: ShortStream) {
+    pub(super) fn keep(self: &Arc<Self>, reader: Reader, handle: Arc<dyn Handle>) {
         let mut samples = self.0.lock();
-        samples.retain(|(other, taken, _)| *other != reader && taken.elapsed() < SAMPLE_LIFETIME);
-        samples.push_front((reader, Instant::now(), sample));
+        samples.retain(|sample| sample.reader != reader);
+        samples.push_front(Sample { reader, taken: Instant::now(), handle });
         samples.truncate(SAMPLES_MAX);
+        // An open export holds disk space.
+        EXPIRY.spawn(self.clone().expire()).detach();
     }
 
-    pub(super) fn take(&self, reader: Reader) -> Option<ShortStream> {
+    async fn expire(self: Arc<Self>) {
+        tokio::time::sleep(SAMPLE_LIFETIME).await;
+        self.0.lock().retain(|sample| sample.taken.elapsed() < SAMPLE_LIFETIME);
+    }
+
+    pub(super) fn take(&self, reader: Reader) -> Option<Arc<dyn Handle>> {
         let mut samples = self.0.lock();
-        let position = samples.iter().position(|(other, ..)| *other == reader)?;
-        let (_, taken, sample) = samples.remove(position)?;
-        (taken.elapsed() < SAMPLE_LIFETIME).then_some(sample)
+        let position = samples.iter().position(|sample| sample.reader == reader)?;
+        Some(samples.remove(position)?.handle)
     }
 }

@@ -19,6 +19,10 @@ use std::time::Duration;
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits for a stream to be read whole, if the caller depends on the size.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long it waits for a stream to be generated. The caller may only want to know that the file exists.
+const GENERATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Reported after that. A program that relies on it meets an early end of file, and so cannot take a part for the whole.
+const UNREACHABLE_BYTES: u64 = 1 << 47;
 /// Reported if there is no estimate. tar would archive a file of size 0 without opening it, and so miss the error.
 const UNKNOWN_BYTES: u64 = 4096;
 
@@ -26,8 +30,8 @@ const UNKNOWN_BYTES: u64 = 4096;
 pub(super) struct MeasuredStream {
     pub(super) handle: Arc<dyn Handle>,
     sizing: Sizing,
-    uid: u32,
-    pid: u32,
+    reader: Reader,
+    mode: OpenMode,
     /// The last size, and the modification time when it was first seen. tar rejects a file whose time changes.
     last: Mutex<Option<(u64, Duration)>>,
     /// Why it could not be measured. Reads report that, because rsync gives up altogether if an fstat fails.
@@ -39,19 +43,23 @@ pub(super) struct MeasuredStream {
 }
 
 impl MeasuredStream {
-    pub(super) fn new(opened: Arc<dyn Handle>, sizing: Sizing, reader: Reader, samples: &Samples) -> MeasuredStream {
-        let handle = match sizing {
-            Sizing::Short | Sizing::Sample => {
-                Arc::new(samples.take(reader).unwrap_or_else(|| ShortStream::new(opened.clone())))
-            }
-            _ => opened.clone(),
+    pub(super) fn new(
+        opened: Arc<dyn Handle>,
+        sizing: Sizing,
+        reader: Reader,
+        mode: OpenMode,
+        samples: &Samples,
+    ) -> MeasuredStream {
+        let handle: Arc<dyn Handle> = match (samples.take(reader), sizing) {
+            (Some(sample), _) => sample,
+            (None, Sizing::Short | Sizing::Sample) => Arc::new(ShortStream::new(opened.clone())),
+            (None, _) => opened.clone(),
         };
-        let Reader { uid, pid, .. } = reader;
         MeasuredStream {
             handle,
             sizing,
-            uid,
-            pid,
+            reader,
+            mode,
             last: Mutex::default(),
             failure: Mutex::default(),
             turn: Default::default(),
@@ -96,9 +104,21 @@ impl MeasuredStream {
         if offset < size { self.read_at(offset, count, size).await } else { Ok(Bytes::new()) }
     }
 
+    async fn size(&self, mounted: &dyn Mountable) -> Result<u64, Refusal> {
+        if self.sizing != Sizing::Long {
+            return StreamRequest::Size.measure(&*self.handle).await;
+        }
+        if let Some(size) = self.reported_size() {
+            return self.failure().map_or(Ok(size), Err);
+        }
+        // A job's archive is the same at each open. Like a read, this waits for the job's end.
+        let again = mounted.open(self.reader.uid, self.reader.inode, self.mode).resolve().await?;
+        count(&*again.handle).await.map_err(|(NoSize::Refused(refusal) | NoSize::CutShort(refusal))| refusal)
+    }
+
     /// Completes the attributes with the exact size.
-    pub(super) async fn measure(&self, attributes: Attributes) -> Attributes {
-        let size = match StreamRequest::Size.measure(&*self.handle).await {
+    pub(super) async fn measure(&self, mounted: &dyn Mountable, attributes: Attributes) -> Attributes {
+        let size = match self.size(mounted).await {
             Err(refusal) if refusal.code == Code::Unsupported => return attributes,
             measured => {
                 *self.failure.lock() = measured.clone().err();
@@ -192,8 +212,14 @@ pub(super) fn with_estimate(
     Completion::Later(Box::pin(async move {
         let file = found.resolve().await?;
         let Some(sizing) = missing_size(&*mounted, reader, file) else { return Ok(file) };
-        // A generated stream has no exact size before its open.
-        let must_be_exact = sizing != Sizing::Generated && Program::of(reader.pid) == Program::Archiver;
+        let program = Program::of(reader.pid);
+        // A generated stream has no exact size before its open, so the stat opens it for the caller.
+        if sizing == Sizing::Generated && program == Program::EarlySizer {
+            let generated = tokio::time::timeout(GENERATE_TIMEOUT, generate(&*mounted, &samples, reader)).await;
+            let size = if let Ok(Ok(size)) = generated { size } else { UNREACHABLE_BYTES };
+            return Ok(Attributes { size, ..file });
+        }
+        let must_be_exact = sizing != Sizing::Generated && matches!(program, Program::Archiver | Program::EarlySizer);
         if sizing == Sizing::Long && !must_be_exact {
             return Ok(file);
         }
@@ -230,7 +256,20 @@ fn is_transient(refusal: &Refusal) -> bool {
     matches!(refusal.code, Code::HostDown | Code::TimedOut | Code::Again)
 }
 
-async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, sizing: Sizing) -> Result<u64, NoSize> {
+async fn generate(mounted: &dyn Mountable, samples: &Arc<Samples>, reader: Reader) -> Result<u64, Refusal> {
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await?.handle;
+    let size = StreamRequest::Size.measure(&*handle).await?;
+    samples.keep(reader, handle);
+    Ok(size)
+}
+
+async fn estimate(
+    mounted: &dyn Mountable,
+    samples: &Arc<Samples>,
+    reader: Reader,
+    sizing: Sizing,
+) -> Result<u64, NoSize> {
     let mode = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
     let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await.map_err(NoSize::Refused)?.handle;
     match sizing {
@@ -240,19 +279,22 @@ async fn estimate(mounted: &dyn Mountable, samples: &Samples, reader: Reader, si
         Sizing::Sample => {
             let sample = ShortStream::new(handle);
             let size = StreamRequest::Size.measure(&sample).await.map_err(NoSize::Refused)?;
-            samples.keep(reader, sample);
+            samples.keep(reader, Arc::new(sample));
             Ok(size)
         }
-        Sizing::Short | Sizing::Long => {
-            let mut size = 0;
-            loop {
-                match handle.read(size, READ_BYTES).resolve().await {
-                    Ok(part) if part.is_empty() => return Ok(size),
-                    Ok(part) => size += part.len() as u64,
-                    Err(refusal) if size == 0 => return Err(NoSize::Refused(refusal)),
-                    Err(refusal) => return Err(NoSize::CutShort(refusal)),
-                }
-            }
+        Sizing::Short | Sizing::Long => count(&*handle).await,
+    }
+}
+
+/// Reads a stream to its end.
+async fn count(handle: &dyn Handle) -> Result<u64, NoSize> {
+    let mut size = 0;
+    loop {
+        match handle.read(size, READ_BYTES).resolve().await {
+            Ok(part) if part.is_empty() => return Ok(size),
+            Ok(part) => size += part.len() as u64,
+            Err(refusal) if size == 0 => return Err(NoSize::Refused(refusal)),
+            Err(refusal) => return Err(NoSize::CutShort(refusal)),
         }
     }
 }
@@ -283,9 +325,9 @@ impl MeasuredStreams {
     pub(super) fn of_caller(&self, inode: u64, uid: u32, pid: u32) -> Option<Arc<MeasuredStream>> {
         let mut opens =
             Vec::from_iter(self.table().range((inode, 0)..=(inode, u64::MAX)).rev().map(|(_, open)| open.clone()));
-        opens.retain(|open| open.uid == uid);
-        let own = opens.iter().find(|open| open.pid == pid);
-        let own = own.or_else(|| opens.iter().find(|open| is_same_process(open.pid, pid)));
+        opens.retain(|open| open.reader.uid == uid);
+        let own = opens.iter().find(|open| open.reader.pid == pid);
+        let own = own.or_else(|| opens.iter().find(|open| is_same_process(open.reader.pid, pid)));
         own.or_else(|| opens.iter().find(|open| open.sizing == Sizing::Generated)).cloned()
     }
 }

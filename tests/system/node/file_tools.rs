@@ -128,6 +128,34 @@ cmp vms/$other/disk $T/disk
     );
 }
 
+/// tarfile takes the size before its open. Node's copyFile copies as many bytes as fstat(2) reports.
+#[test]
+fn programs_that_rely_on_a_size_get_the_whole_file() {
+    on_both_mounts(
+        &Node::qemu(),
+        r#"
+vm=$(blixard new vms image=tiny memory=64M disk=8M)
+qemu-img create -q -f qcow2 $T/disk 8M; cp $T/disk vms/$vm/disk; cat vms/$vm/wait
+python3 -m tarfile -c $T/all.tar backup vms/$vm/disk
+tar xf $T/all.tar -C $T
+cmp $T/vms/$vm/disk $T/disk
+blixard cluster restore $T/backup --check > /dev/null
+
+job=jobs/$(blixard new jobs 'cmd=cat; seq 100000 > numbers' in=open)
+size_when_open() { python3 -c 'import os, sys; print(os.fstat(os.open(sys.argv[1], 0)).st_size)' $1; }
+size_when_open $job/get > $T/size &
+echo go > $job/ctl; wait $!
+same $(cat $T/size) $(cat $job/get | wc -c)
+for file in $job/get $job/results; do
+    same $(stat -c %s - < $file) $(cat $file | wc -c)
+    if command -v node && node -e 'fs.copyFileSync(...process.argv.slice(1))' $file $T/copy; then
+        cmp $T/copy $file; rm -f $T/copy
+    fi
+done
+"#,
+    );
+}
+
 /// rsync skips a file whose size and time are those of its copy, and compares whole seconds.
 #[test]
 fn a_time_changes_with_the_contents() {
