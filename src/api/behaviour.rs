@@ -69,6 +69,8 @@ pub enum Writes {
     Input,
     /// A new value, which the close commits. The file cannot tell by itself if the value is complete.
     Upload,
+    /// A disk image, which the close commits. It may have holes, and its format shows whether it is cut short.
+    Disk,
     /// One document, which shows its own end.
     Document,
     /// One document, which the close commits. A truncation without a write empties the file.
@@ -78,7 +80,7 @@ pub enum Writes {
 impl Writes {
     /// Whether the server holds the written data until the close, and discards it with the connection.
     pub fn is_replaced_at_close(self) -> bool {
-        matches!(self, Writes::Upload | Writes::OpenEndedDocument)
+        matches!(self, Writes::Upload | Writes::Disk | Writes::OpenEndedDocument)
     }
 
     /// Whether the close has an effect. The server must then be told if the writer was killed.
@@ -93,12 +95,12 @@ impl Writes {
 
     /// Whether the file answers a write at [`CONFIRM_OFFSET`](crate::document::CONFIRM_OFFSET).
     pub fn takes_document(self) -> bool {
-        matches!(self, Writes::Document | Writes::OpenEndedDocument)
+        matches!(self, Writes::Disk | Writes::Document | Writes::OpenEndedDocument)
     }
 
     /// Whether the writes are mere bytes, to which a read returns no reply.
     pub fn is_data(self) -> bool {
-        matches!(self, Writes::Device | Writes::Input | Writes::Upload)
+        matches!(self, Writes::Device | Writes::Input | Writes::Upload | Writes::Disk)
     }
 }
 
@@ -149,8 +151,8 @@ impl Behaviour {
     pub const INPUT: Behaviour = Behaviour::PLAIN.taking(Writes::Input);
     pub const RULES: Behaviour = Behaviour::PLAIN.taking(Writes::Text);
     pub const SECRET: Behaviour = Behaviour::PLAIN.taking(Writes::Upload);
-    pub const IMAGE: Behaviour = Behaviour::PLAIN.taking(Writes::Upload).in_format(Format::Binary);
-    pub const DISK: Behaviour = Behaviour::EXPORT.taking(Writes::Upload);
+    pub const IMAGE: Behaviour = Behaviour::PLAIN.taking(Writes::Disk).in_format(Format::Binary);
+    pub const DISK: Behaviour = Behaviour::EXPORT.taking(Writes::Disk);
     pub const DOCUMENT: Behaviour = Behaviour::PLAIN.taking(Writes::Document);
     pub const FIRMWARE: Behaviour = Behaviour::SHORT.taking(Writes::Document).in_format(Format::Binary);
     pub const USERDATA: Behaviour = Behaviour::PLAIN.taking(Writes::OpenEndedDocument);

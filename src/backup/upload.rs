@@ -73,10 +73,10 @@ pub(super) async fn write_volumes(
     Ok(())
 }
 
-/// The volume's status has the outcome.
 pub(super) async fn write_volume(client: &Cluster, store: &Store, disk: &Disk, name: &str) -> Result<(), Failure> {
     let directory = format!("volumes/{name}");
-    client.settle(&directory).await?;
+    // This write may be the remedy for an earlier one, whose failure `wait` reports.
+    let _has_ended_somehow = client.settle(&directory).await;
     send_disk(Upload::open(client, &format!("{directory}/data")).await?, store, disk).await?;
     read(client, "sync").await?;
     client.settle(&directory).await?;

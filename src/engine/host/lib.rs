@@ -21,6 +21,7 @@ pub mod sandbox;
 mod skip;
 pub mod sparse;
 pub mod stats;
+pub mod upload;
 
 pub use cgroups::{CgroupLimits, CgroupTree, Cgroups, HostCgroups, NoCgroups};
 pub use clock::{BootClock, HostClock};

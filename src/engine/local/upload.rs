@@ -1,10 +1,11 @@
 //! The bounded queue between an open file and the task that stores its data. If the task fails, the next write returns
 //! the reason.
 
+use blixard_engine_host::upload::Verdict;
 use blixard_text::Refusal;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// `interrupted` is the error of a write after the receiver was dropped without a reason.
 pub fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, UploadReceiver<T>) {
@@ -35,7 +36,26 @@ impl<T> UploadSender<T> {
     /// # Errors
     /// The upload has failed, possibly because of earlier data.
     pub async fn write(&self, data: T) -> Result<(), Refusal> {
-        self.queue.send(data).await.map_err(|_closed| self.failure.0.get().unwrap_or(&self.interrupted).clone())
+        self.queue.send(data).await.map_err(|_closed| self.failure())
+    }
+
+    /// Queues a question after the writes so far, and waits for the answer.
+    ///
+    /// # Errors
+    /// The upload has failed, or would fail if it ended here.
+    pub async fn check(&self, question: impl FnOnce(Verdict) -> T) -> Result<(), Refusal> {
+        let (verdict, answer) = oneshot::channel();
+        self.write(question(verdict)).await?;
+        if let Ok(answer) = answer.await {
+            return answer;
+        }
+        // The reason is set before the receiver is dropped.
+        self.queue.closed().await;
+        Err(self.failure())
+    }
+
+    fn failure(&self) -> Refusal {
+        self.failure.0.get().unwrap_or(&self.interrupted).clone()
     }
 }
 

@@ -1,12 +1,13 @@
 //! The interface between the files of disks and the agent that has them: export and write-back.
 
+pub use blixard_engine_host::upload::UploadPart;
+
 use super::upload::UploadSender;
 use crate::ChunkReader;
 use async_trait::async_trait;
 use blixard_engine_state::{DiskKey, SnapshotId, VmId, VolumeId};
 use blixard_text::Refusal;
 use blixard_text::chunk_request::ChunkRequest;
-use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// The largest [`FirmwareState`]. OVMF's variable store has 528 KiB.
@@ -69,4 +70,4 @@ pub trait VmDisks: Send + Sync + 'static {
 }
 
 /// The sending end of a new disk. Dropping it ends the data, which is then checked and committed.
-pub type DiskUpload = UploadSender<Bytes>;
+pub type DiskUpload = UploadSender<UploadPart>;

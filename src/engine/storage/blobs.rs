@@ -193,6 +193,11 @@ impl BlobWriter {
         BlobWriter { output: SparseWriter::new(temp.file.clone(), RESERVE_BYTES), temp, hasher: Sha256::new() }
     }
 
+    /// The file so far. It lacks a hole at its end.
+    pub fn path(&self) -> &Path {
+        self.temp.path()
+    }
+
     /// The size of the blob so far.
     pub fn size_bytes(&self) -> u64 {
         self.output.size_bytes()

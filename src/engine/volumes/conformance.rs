@@ -393,7 +393,7 @@ async fn check_upload(kind: Kind) {
     disk.driver.prepare(&disk.volume, replace).await.unwrap();
     assert!(!disk.driver.apply(&disk.volume, replace, None).await.unwrap_err().is_unfinished());
     let file = disk.shell(&format!("qemu-img create -q -f qcow2 new {DISK_BYTES}; cat new")).await;
-    disk.driver.upload(&disk.volume, id, DISK_BYTES, chunked(&file)).await.unwrap();
+    disk.driver.upload(&disk.volume, id, DISK_BYTES, upload_parts(chunked(&file))).await.unwrap();
     disk.assert_history(&[1, 2, 3]).await;
     disk.finish(replace).await;
     assert_eq!(disk.layout().await, Layout { disk_bytes: DISK_BYTES, uses_image: false, snapshots: Vec::new() });

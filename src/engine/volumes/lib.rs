@@ -36,7 +36,7 @@ pub use locks::Locks;
 pub use memory::MemoryDriver;
 pub use rbd::RbdDriver;
 pub use shared::SharedStorage;
-pub use transfer::{Chunks, Reader, Transfer, read_chunks};
+pub use transfer::{Chunks, Reader, Transfer, UploadParts, read_chunks, upload_parts};
 
 use async_trait::async_trait;
 use blixard_engine_hypervisor::{BlockSource, Instance};
@@ -71,7 +71,13 @@ pub trait VolumeDriver: Send + Sync + 'static {
     /// Makes every check for a change, and takes the space for it. The volume reads as before, and may be in use.
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()>;
     /// Receives and checks the data for a prepared [`Change::Replace`]: a disk of at most this size.
-    async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()>;
+    async fn upload(
+        &self,
+        volume: &VolumeRef,
+        id: Option<OperationId>,
+        bytes: u64,
+        data: UploadParts<'_>,
+    ) -> Result<()>;
     /// Takes the next short step of a prepared change. It may hold up the guest, so the caller lets it finish.
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress>;
     /// Applies a prepared [`Change::Snapshot`] to several disks of a VM at one instant. Each comes with its name there.

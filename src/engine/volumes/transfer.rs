@@ -10,6 +10,7 @@
 use crate::directory::{COMPANION_BYTES_MAX, read_small};
 use crate::error::off_thread;
 use crate::{Companion, Result, VolumeError, VolumeRef};
+use blixard_engine_host::upload::UploadPart;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::stream::{self, BoxStream, Fuse};
 use futures::{StreamExt, TryStreamExt};
@@ -20,6 +21,7 @@ use std::path::Path;
 const CHUNK_BYTES: u64 = 256 << 10;
 
 pub type Chunks<'a> = BoxStream<'a, Result<Bytes>>;
+pub type UploadParts<'a> = BoxStream<'a, Result<UploadPart>>;
 /// Its reads block.
 pub type Reader = Box<dyn Read + Send>;
 
@@ -51,6 +53,11 @@ impl Transfer {
 pub(crate) fn encode_small(path: &Path) -> Result<Vec<u8>> {
     let contents = read_small(path)?;
     Ok((contents.len() as u32).to_be_bytes().into_iter().chain(contents).collect())
+}
+
+/// An upload whose sender asks nothing before its end.
+pub fn upload_parts(chunks: Chunks<'_>) -> UploadParts<'_> {
+    chunks.map_ok(UploadPart::Data).boxed()
 }
 
 /// Reads off the runtime's threads.

@@ -8,10 +8,11 @@
 use super::handles::OpenContext;
 use super::table::RequestContext;
 use super::verbs::Attributes;
+use crate::vms::disk::write::check_last_write;
 use blixard_engine::Engine;
 use blixard_engine::condition::is_write_blocked;
 use blixard_engine_state::volume::is_finishing_resume;
-use blixard_engine_state::{ActualState, DesiredState, HealthState, State, Vm, VmId};
+use blixard_engine_state::{ActualState, DesiredState, DiskKey, HealthState, State, Vm, VmId};
 use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::{Attr, Refusal, attrs};
 use bytes::Bytes;
@@ -251,16 +252,34 @@ pub(crate) fn one_line(
     mode: OpenMode,
     probe: impl Fn(&State, u64) -> Option<String> + Send + Sync + 'static,
 ) -> Result<Arc<dyn Handle>, Refusal> {
+    one_line_or_error(request, mode, move |state, id| probe(state, id).map(Ok))
+}
+
+/// The `wait` of an object with a disk. It fails instead of giving its line if a write to that disk has failed.
+pub(crate) fn wait_with_disk(
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    disk: DiskKey,
+    probe: fn(&State, u64) -> Option<String>,
+) -> Result<Arc<dyn Handle>, Refusal> {
+    one_line_or_error(request, mode, move |state, id| {
+        let line = probe(state, id)?;
+        Some(check_last_write(state, disk).map(|()| line))
+    })
+}
+
+fn one_line_or_error(
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    probe: impl Fn(&State, u64) -> Option<Result<String, Refusal>> + Send + Sync + 'static,
+) -> Result<Arc<dyn Handle>, Refusal> {
     let (engine, id) = (request.server.engine().clone(), request.object);
     let source = Box::new(move |position: StreamPosition| -> BoxFuture<'static, _> {
-        let line = probe(&engine.shown_state(), id);
-        let text = line.as_ref().map(|line| format!("{line}\n")).unwrap_or_default();
-        Box::pin(std::future::ready(Ok(StreamChunk {
-            end: line.is_some(),
-            text: text.into(),
-            upto: position.after,
-            part: 0,
-        })))
+        let chunk = probe(&engine.shown_state(), id).transpose().map(|line| {
+            let text = line.as_ref().map(|line| format!("{line}\n")).unwrap_or_default();
+            StreamChunk { end: line.is_some(), text: text.into(), upto: position.after, part: 0 }
+        });
+        Box::pin(std::future::ready(chunk))
     });
     Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
@@ -272,7 +291,7 @@ fn has_exited(vm: &Vm) -> bool {
 
 /// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    one_line(request, mode, |state, id| match state.vms.get(VmId(id)) {
+    wait_with_disk(request, mode, DiskKey::Root(VmId(request.object)), |state, id| match state.vms.get(VmId(id)) {
         None => Some(DELETED.to_owned()),
         // The user may have to free space first, and must learn whether removing a snapshot has done so.
         Some(vm) if is_write_blocked(vm) && vm.operations.disk_job().is_none() => Some(vm.power.state_name()),

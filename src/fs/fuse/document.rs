@@ -1,4 +1,4 @@
-//! Reports an incomplete document, such as user data or an OpenTofu state, at close(2) and fsync(2).
+//! Reports an incomplete document, such as user data, a disk or an OpenTofu state, at close(2) and fsync(2).
 //!
 //! The tree accepts every write that more data could still make valid. If the data ends there, only the close can tell
 //! the writer. The tree answers an empty write with the outcome.

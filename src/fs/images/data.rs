@@ -89,6 +89,10 @@ impl Sink for ImageSink {
         Ok(Progress::Accepted)
     }
 
+    async fn confirm(&mut self) -> Result<(), Refusal> {
+        self.0.as_ref().map_err(Refusal::clone)?.check().await
+    }
+
     fn cancelled(&self) -> Option<Refusal> {
         None
     }

@@ -91,8 +91,6 @@ pub static RISKS: &[Risk] = &[
     risk("diskless-unsaved", Check::Vm(vm_backups::unsaved_volumes),
         "a plan selects a VM that has volumes and no first disk")
         .reading(&[Plan, Volume], |vm| vm.spec.is_diskless() && vm_storage::has_volumes(vm)),
-    risk("disk-write-failed", Check::Vm(vm_storage::failed_write),
-        "the last write to the VM's `disk` has failed"),
     risk("snapshot-skipped", Check::Vm(vm_storage::skipped_snapshot),
         "the last snapshot of `snapshot-every=` was skipped or has failed"),
     risk("secret-missing", Check::Vm(vm_placement::missing_secret),
@@ -113,8 +111,6 @@ pub static RISKS: &[Risk] = &[
 
     risk("volume-full", Check::Volume(volumes::full),
         "the volume's file system is nearly full"),
-    risk("volume-write-failed", Check::Volume(volumes::failed_write),
-        "the last write to the volume's `data` has failed"),
 
     risk("run-warned", Check::Plan(plans::run_warnings),
         "the plan's last run has reported warnings"),

@@ -116,15 +116,6 @@ pub(super) fn small_disk(state: &State, vm: &Vm) -> Option<Warning> {
     Some(Warning::new(format!("its disk may be too small for '{next}'"), "raise disk= before the restart"))
 }
 
-/// A start succeeds all the same.
-pub(super) fn failed_write(_state: &State, vm: &Vm) -> Option<Warning> {
-    let reason = vm.operations.failed_write()?;
-    Some(Warning::new(
-        format!("the last write to its disk has failed, so it has its old data: {reason}"),
-        "write it again",
-    ))
-}
-
 pub(super) fn skipped_snapshot(_state: &State, vm: &Vm) -> Option<Warning> {
     vm.spec.snapshot_interval_ms()?;
     vm.operations.last_outcomes().disk_job_error.as_ref()?;

@@ -21,8 +21,3 @@ pub(super) fn full(state: &State, volume: &NamedVolume) -> Option<Warning> {
     }
     Some(Warning::new(file_system.describe(), "delete files, or raise size="))
 }
-
-pub(super) fn failed_write(_state: &State, volume: &NamedVolume) -> Option<Warning> {
-    let reason = volume.failed_write.as_ref()?;
-    Some(Warning::new(format!("the last write to it has failed, so it has its old data: {reason}"), "write it again"))
-}

@@ -33,7 +33,13 @@ impl VolumeDriver for FakeHost {
     async fn prepare(&self, volume: &VolumeRef, change: Change) -> Result<()> {
         self.driver().prepare(volume, change).await
     }
-    async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
+    async fn upload(
+        &self,
+        volume: &VolumeRef,
+        id: Option<OperationId>,
+        bytes: u64,
+        data: UploadParts<'_>,
+    ) -> Result<()> {
         self.driver().upload(volume, id, bytes, data).await
     }
     async fn apply(&self, volume: &VolumeRef, change: Change, live: Option<LiveDisk<'_>>) -> Result<Progress> {

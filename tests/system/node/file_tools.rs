@@ -128,6 +128,32 @@ cmp vms/$other/disk $T/disk
     );
 }
 
+#[test]
+fn a_cut_disk_fails_at_its_close_and_in_wait() {
+    on_both_mounts(
+        &Node::qemu(),
+        r#"
+qemu-img create -q -f qcow2 $T/old 8M; qemu-io -c 'write -q -P 1 0 128k' $T/old
+cp $T/old $T/new; qemu-io -c 'write -q -P 2 0 256k' $T/new; head -c -1000 $T/new > $T/cut
+vm=$(blixard new vms image=tiny memory=64M disk=8M); name=n$vm; blixard volume create $name size=8M
+for file in vms/$vm/disk volumes/$name/data; do
+    wait=${file%/*}/wait
+    cp $T/old $file; cat $wait
+    fails cp $T/cut $file; fails cat $wait
+    fails blixard write $file < <(head -c 100k $T/new); fails cat $wait
+    cat $file > $T/found; qemu-img compare $T/found $T/old
+    # The close of one part ends nothing.
+    { fails head -c 100k $T/new; tail -c +102401 $T/new; } > $file; cat $wait
+    cat $file > $T/found; qemu-img compare $T/found $T/new
+    fails cp $T/cut $file; fails cat $wait
+done
+blixard set $vm note=later; cat vms/$vm/wait
+echo name=$name > images/new; fails cp $T/cut images/$name/data; same $(cat images/$name/wait) failed
+echo name=$name > images/new; cp $T/new images/$name/data; same $(cat images/$name/wait) ready
+"#,
+    );
+}
+
 /// tarfile takes the size before its open. Node's copyFile copies as many bytes as fstat(2) reports.
 #[test]
 fn programs_that_rely_on_a_size_get_the_whole_file() {

@@ -34,6 +34,15 @@ pub(super) fn issue(node: &Node, user: &str, role: &str) -> String {
 }
 
 #[test]
+fn the_response_to_a_cut_disk_is_a_failure() {
+    let node = Node::prepared(|_| arguments(&[]).into_iter().map(|word| word.replace("simulated", "qemu")).collect());
+    let script = "blixard volume create data size=8M > /dev/null; qemu-img create -q -f qcow2 ../disk 8M
+        head -c 100k ../disk | get /tree/volumes/data/data --data-binary @- -o /dev/null
+        get /tree/volumes/data/wait -o /dev/null; get /tree/volumes/data/data --data-binary @../disk";
+    assert_eq!(run(&node, &issue(&node, "ann", "admin"), script), "400\n500\n204\n");
+}
+
+#[test]
 fn curl_reads_and_writes_the_tree_with_a_users_rights() {
     let node = Node::prepared(|_| arguments(&[]));
     let (ann, vic) = (issue(&node, "ann", "operator"), issue(&node, "vic", "viewer"));

@@ -236,7 +236,7 @@ fn bad_files_are_refused_and_leave_nothing() {
 #[test]
 fn interrupted_upload_fails_and_its_name_is_reusable() {
     let node = node_with_disk();
-    run(&node, "echo name=a size=8M >images/new; head -c 4M $F/a.raw >images/a/data");
+    run(&node, "echo name=a size=8M >images/new; ! head -c 4M $F/a.raw >images/a/data");
     assert_failed(&node, "a", "truncated: 4194304 of 8388608 bytes");
     assert_refused(&node, "blixard new vms image=a", "it has failed");
 

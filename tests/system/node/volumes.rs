@@ -42,7 +42,7 @@ fn crash(node: &mut Node, failpoint: Failpoint) {
     node.kill();
     drop(failpoint);
     node.start();
-    node.wait(1);
+    run(node, "cat vms/web/wait || grep 'disk-write failed' vms/web/status");
 }
 
 #[test]

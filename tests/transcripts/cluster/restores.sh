@@ -67,7 +67,7 @@ $ head -c 64k $SCRATCH/new >&7; eventually has volumes/busy state writing; cat v
 $ rm -r $(files_of volumes/busy); blixard cat volumes/busy/lost
 blixard: ...its files seem to be gone, but it is busy...
 [exit 1]
-$ exec 7>&-; wait $!; cat volumes/busy/{wait,lost} >/dev/null; cat volumes/busy/lost; blixard volume delete busy
+$ exec 7>&-; wait $! || :; cat volumes/busy/{wait,lost} &>/dev/null || :; cat volumes/busy/lost; blixard volume delete busy
 it is missing
 
 # Each disk follows its present owner, or its last one.

@@ -5,8 +5,7 @@ $ blixard volume create first image=noise size=8M >/dev/null; holds first
 $ blixard volume create second size=8M >/dev/null; cp $SCRATCH/out volumes/second/data; cat volumes/second/wait
 ready
 $ holds second
-$ echo rubbish | cat 2>/dev/null >volumes/second/data; cat volumes/second/wait; holds second
-ready
+$ echo rubbish | fails cat 2>/dev/null >volumes/second/data; fails cat volumes/second/wait 2>/dev/null; holds second
 $ rm -rf volumes 2>/dev/null; holds first
 [exit 1 0]
 

@@ -2,17 +2,16 @@
 
 use crate::volumes::{Fate, Holding, Occasion, Volumes};
 use blixard_engine::local::upload::{self, UploadReceiver};
-use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_engine::local::vm_disks::{DiskUpload, UploadPart};
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::{
     Command, Disk, DiskKey, DiskWrite, DiskWriteStatus, OperationKind, PendingWrite, Principal, Vm, VmId, VmReport,
     VolumeReport,
 };
-use blixard_engine_volumes::{Change, Chunks, Companion, Data, Label, Labelled, Result, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Change, Companion, Data, Label, Labelled, Result, UploadParts, VolumeError, VolumeRef};
 use blixard_text::{Code, Refusal};
 use blixard_util::failpoint;
 use blixard_util::supervisor::{RestartPolicy, WeakSupervisor};
-use bytes::Bytes;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ const INSTALL_ATTEMPTS_MAX: u32 = 12;
 const INSTALL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A write that has not started yet: its data, and the channel for the admission result.
-type Request = (UploadReceiver<Bytes>, oneshot::Sender<Result<()>>);
+type Request = (UploadReceiver<UploadPart>, oneshot::Sender<Result<()>>);
 
 /// Runs each write in a task of its own, because it outlives the close of the file.
 pub(crate) struct DiskWrites {
@@ -161,14 +160,14 @@ fn current(volumes: &Volumes, key: DiskKey) -> Result<(Disk, PendingWrite)> {
 }
 
 /// Receives the data, and commits that the write can no longer be cancelled.
-async fn upload(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<Bytes>) -> Result<()> {
+async fn upload(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver<UploadPart>) -> Result<()> {
     let (disk, write) = current(volumes, volume.key())?;
     let is_restore = volumes.vm(volume.vm).is_ok_and(|vm| vm.operations.has(OperationKind::Restore));
     let disk_bytes = disk.bytes.unwrap_or_default();
     tokio::select! {
         biased;
         cancelled = until_cancelled(volumes, disk.key) => cancelled?,
-        uploaded = volumes.driver(volume).upload(volume, write.id, disk_bytes, chunks(data)) => uploaded?,
+        uploaded = volumes.driver(volume).upload(volume, write.id, disk_bytes, parts(data)) => uploaded?,
     }
     // The state refuses a write to a disk with snapshots, but does not know those that its log has lost.
     if !is_restore
@@ -189,11 +188,11 @@ async fn upload(volumes: &Volumes, volume: &VolumeRef, data: &mut UploadReceiver
     Ok(())
 }
 
-fn chunks(data: &mut UploadReceiver<Bytes>) -> Chunks<'_> {
+fn parts(data: &mut UploadReceiver<UploadPart>) -> UploadParts<'_> {
     stream::try_unfold(data, |data| async move {
         let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
-        let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)??;
-        Ok(chunk.map(|chunk| (chunk, data)))
+        let part = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)??;
+        Ok(part.map(|part| (part, data)))
     })
     .boxed()
 }
@@ -209,7 +208,7 @@ async fn until_cancelled(volumes: &Volumes, key: DiskKey) -> Result<()> {
 }
 
 /// Installs the upload of a first disk. A named volume's reconciler does that once the lock is free.
-async fn finish(volumes: &Volumes, key: DiskKey, data: Option<UploadReceiver<Bytes>>) {
+async fn finish(volumes: &Volumes, key: DiskKey, data: Option<UploadReceiver<UploadPart>>) {
     let DiskKey::Root(id) = key else { return };
     let mut outcome = install(volumes, key).await;
     for _ in 1..INSTALL_ATTEMPTS_MAX {

@@ -14,7 +14,7 @@ use crate::volumes::Volumes;
 use blixard_engine::report;
 use blixard_engine_state::recovery::{Recovery, RecoveryReport, SavedBackup, Unsaved};
 use blixard_engine_state::{Command, Disk, DiskKey, ObjectKind, State, VmId};
-use blixard_engine_volumes::{Change, Companion, Data, Label, Labelled, Origin, VolumeError, VolumeRef};
+use blixard_engine_volumes::{Change, Companion, Data, Label, Labelled, Origin, VolumeError, VolumeRef, upload_parts};
 use blixard_text::{Code, Refusal};
 use blixard_util::failpoint;
 use blixard_util::mutants::{Mutant, injected};
@@ -190,7 +190,7 @@ impl Attempt<'_> {
             source_error = Some(error);
             VolumeError::Refused(refusal)
         });
-        let uploaded = driver.upload(place, None, disk.bytes.unwrap_or_default(), chunks.boxed()).await;
+        let uploaded = driver.upload(place, None, disk.bytes.unwrap_or_default(), upload_parts(chunks.boxed())).await;
         if let Some(error) = source_error {
             return Err(error.into());
         }

@@ -16,7 +16,7 @@ use blixard_engine_state::{
 };
 use blixard_engine_volumes::ceph::{DISK, UEFI_VARS};
 use blixard_engine_volumes::{
-    Access, Change, Companion, Label, Layout, Origin, Result, VolumeError, VolumeRef, read_chunks,
+    Access, Change, Companion, Label, Layout, Origin, Result, VolumeError, VolumeRef, read_chunks, upload_parts,
 };
 use blixard_text::Refusal;
 use futures::FutureExt;
@@ -209,7 +209,7 @@ impl Mover<'_> {
         let driver = volumes.driver(target);
         let replace = Change::Replace { id: None, keeps_old: false };
         driver.prepare(target, replace).await?;
-        driver.upload(target, None, layout.disk_bytes, read_chunks(reader)).await?;
+        driver.upload(target, None, layout.disk_bytes, upload_parts(read_chunks(reader))).await?;
         driver.apply(target, replace, None).await?;
         copy_companions(source, target).await
     }

@@ -170,7 +170,7 @@ impl Download {
             if !data.is_empty() {
                 self.delivered.add(&data);
                 self.response = Some(response);
-                return Ok(Some(Chunk { offset, data }));
+                return Ok(Some(Chunk { offset, data, verdict: None }));
             }
         }
         let is_complete = self.repeated.is_none() && self.total_bytes.is_none_or(|total| offset >= total);

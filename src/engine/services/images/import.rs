@@ -1,7 +1,7 @@
 //! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
 
 use super::checksum::Checksum;
-use super::error::storage_error;
+use super::error::{invalid, storage_error};
 use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
@@ -11,9 +11,13 @@ use blixard_engine::report;
 use blixard_engine::storage::blobs::{BlobPin, StagedBlob};
 use blixard_engine_state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
 use blixard_engine_state::{Command, DiskImage};
+use blixard_engine_volumes::dir::format;
 use blixard_text::{Refusal, duration, size};
+use blixard_util::blocking;
 use futures::future::OptionFuture;
 use futures::stream::TryStreamExt;
+use std::fs::File;
+use std::path::Path;
 use std::time::Duration;
 
 /// An upload fails if no data arrives for this long. A download has a shorter timeout of its own.
@@ -145,10 +149,28 @@ impl Importer<'_> {
             self.store.all_progress().insert(self.id, ImportProgress { received_bytes, total_bytes });
             let next = tokio::time::timeout(IDLE_TIMEOUT, source.chunks.try_next()).await.map_err(|_| idle())??;
             let Some(chunk) = next else { return writer.finish().map_err(storage_error) };
+            if let Some(verdict) = chunk.verdict {
+                let _unheard = verdict.send(self.check_so_far(writer.path(), received_bytes.max(chunk.offset)).await);
+                continue;
+            }
             self.check_position(&chunk, received_bytes)?;
             writer = writer.extend_to(chunk.offset).await.map_err(storage_error)?;
             writer = writer.append(chunk.data).await.map_err(storage_error)?;
         }
+    }
+
+    /// The checks that are quick enough for the close of `data`. The import repeats them.
+    async fn check_so_far(&self, path: &Path, bytes: u64) -> Result<(), Refusal> {
+        if let Some(size) = self.request.size_bytes.filter(|size| bytes < *size) {
+            return Err(invalid(format!("it is truncated: {bytes} of {size} bytes arrived")));
+        }
+        let path = path.to_owned();
+        let inspected = blocking::run(move || {
+            // A hole at the end has not extended the file.
+            File::options().write(true).open(&path).and_then(|file| file.set_len(bytes)).map_err(storage_error)?;
+            format::inspect(&path).map(drop).map_err(invalid)
+        });
+        inspected.await.map_err(Refusal::fault)?
     }
 
     fn check_position(&self, chunk: &Chunk, received_bytes: u64) -> Result<(), Refusal> {

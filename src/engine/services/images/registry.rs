@@ -249,8 +249,8 @@ impl TarStream {
         header.set_mode(0o444);
         header.set_cksum();
         let start = self.bytes.saturating_add(TAR_BLOCK_BYTES);
-        let place = move |Chunk { offset, data }| match offset + data.len() as u64 <= bytes {
-            true => Ok(Chunk { offset: start.saturating_add(offset), data }),
+        let place = move |Chunk { offset, data, verdict: None }| match offset + data.len() as u64 <= bytes {
+            true => Ok(Chunk { offset: start.saturating_add(offset), data, verdict: None }),
             false => Err(invalid("a blob is larger than its manifest says")),
         };
         self.chunks.extend([
@@ -263,7 +263,7 @@ impl TarStream {
 }
 
 fn at(offset: u64, data: Bytes) -> Chunks {
-    stream::iter([Ok(Chunk { offset, data })]).boxed()
+    stream::iter([Ok(Chunk { offset, data, verdict: None })]).boxed()
 }
 
 #[cfg(test)]

@@ -22,5 +22,5 @@ type Cursor = (ChunkReader, u64);
 async fn next_chunk((mut reader, offset): Cursor) -> Result<Option<(Chunk, Cursor)>, Refusal> {
     let data = reader.read(usize::MAX).await.map_err(Refusal::again)?;
     let end = offset + data.len() as u64;
-    Ok((end > offset).then_some((Chunk { offset, data }, (reader, end))))
+    Ok((end > offset).then_some((Chunk { offset, data, verdict: None }, (reader, end))))
 }

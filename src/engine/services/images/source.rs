@@ -1,6 +1,7 @@
 //! The data of an import as it arrives, from an upload, a download or a snapshot.
 
 use super::checksum::Checksum;
+use blixard_engine_host::upload::Verdict;
 use blixard_text::Refusal;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -10,6 +11,8 @@ use futures::stream::BoxStream;
 pub(super) struct Chunk {
     pub(super) offset: u64,
     pub(super) data: Bytes,
+    /// Makes it a question, which changes nothing: would the source be accepted if this were its last part?
+    pub(super) verdict: Option<Verdict>,
 }
 
 /// The bytes of an image as they arrive.

@@ -22,6 +22,7 @@ struct UploadStatus {
 #[derive(Debug)]
 pub struct Upload {
     queue: UploadSender<Chunk>,
+    status: Arc<UploadStatus>,
 }
 
 /// The reading end of an upload.
@@ -35,8 +36,8 @@ pub(super) struct UploadInput {
 pub(super) fn channel() -> (Upload, UploadInput) {
     let cancelled = Refusal::busy("busy: the import was cancelled or taken over; see the image's status");
     let ((queue, receiver), status) = (upload::channel(QUEUED_WRITES_MAX, cancelled), Arc::<UploadStatus>::default());
-    let input = UploadInput { failure: receiver.failure(), queue: Some(receiver), status };
-    (Upload { queue }, input)
+    let input = UploadInput { failure: receiver.failure(), queue: Some(receiver), status: status.clone() };
+    (Upload { queue, status }, input)
 }
 
 impl Upload {
@@ -45,7 +46,16 @@ impl Upload {
     /// # Errors
     /// The import has failed or was cancelled.
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), Refusal> {
-        self.queue.write(Chunk { offset, data }).await
+        self.queue.write(Chunk { offset, data, verdict: None }).await
+    }
+
+    /// Checks the writes so far.
+    ///
+    /// # Errors
+    /// The import has failed, or the file's size or headers show that it would fail if the upload ended here.
+    pub async fn check(&self) -> Result<(), Refusal> {
+        let offset = self.status.truncated_to.load(Ordering::SeqCst);
+        self.queue.check(|verdict| Chunk { offset, data: Bytes::new(), verdict: Some(verdict) }).await
     }
 
     /// Marks the upload as complete. It ends when this is dropped.
@@ -61,7 +71,7 @@ impl UploadInput {
         let writes =
             stream::try_unfold(queue, |mut queue| async move { Ok(queue.next().await?.map(|chunk| (chunk, queue))) });
         let end = stream::once(async move {
-            Ok(Chunk { offset: status.truncated_to.load(Ordering::SeqCst), data: Bytes::new() })
+            Ok(Chunk { offset: status.truncated_to.load(Ordering::SeqCst), data: Bytes::new(), verdict: None })
         });
         Some(writes.chain(end).boxed())
     }

@@ -35,7 +35,7 @@ use crate::directory::{is_temporary, remove_matching};
 use crate::nbd::Extents;
 use crate::{
     Access, Change, ChunkSet, Chunks, Data, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken,
-    Transfer, VolumeDriver, VolumeRef,
+    Transfer, UploadParts, VolumeDriver, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_hypervisor::{BlockSource, Instance};
@@ -102,7 +102,13 @@ impl VolumeDriver for DirDriver {
         }
     }
 
-    async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
+    async fn upload(
+        &self,
+        volume: &VolumeRef,
+        id: Option<OperationId>,
+        bytes: u64,
+        data: UploadParts<'_>,
+    ) -> Result<()> {
         upload::receive(&Files::of(volume), id, bytes, data).await
     }
 

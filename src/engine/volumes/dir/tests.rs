@@ -107,7 +107,7 @@ async fn any_uploaded_disk_is_read_and_merged_without_its_image() {
         let file = disk.shell(&format!("mv blobs/0a raw; qemu-img convert -O qcow2 {options} raw new; cat new")).await;
         let replace = Change::Replace { id: None, keeps_old: false };
         disk.driver.prepare(&disk.volume, replace).await.unwrap();
-        disk.driver.upload(&disk.volume, None, DISK_BYTES, chunked(&file)).await.unwrap();
+        disk.driver.upload(&disk.volume, None, DISK_BYTES, crate::upload_parts(chunked(&file))).await.unwrap();
         disk.finish(replace).await;
         disk.change(Change::Snapshot(SnapshotId(1))).await;
 

@@ -15,13 +15,15 @@ use crate::directory::{UPLOAD, names_in, remove_matching, sync};
 use crate::error::off_thread;
 use crate::nbd::{Extents, NbdReader};
 use crate::scratch::ScratchFile;
-use crate::{Chunks, Place, Progress, Result, VolumeError, VolumeRef};
+use crate::{Place, Progress, Result, UploadParts, VolumeError, VolumeRef};
 use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_host::upload::{UploadPart, Verdict};
 use blixard_engine_state::OperationId;
 use blixard_text::{Code, Refusal, size};
-use futures::StreamExt;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// On shared storage each node has its own file, because a node may not know that the VM has left it.
 fn upload_path(files: &Files) -> PathBuf {
@@ -43,7 +45,12 @@ pub(super) fn prepare(files: &Files) -> Result<()> {
     files.directory.parent().map_or(Ok(()), sync)
 }
 
-pub(super) async fn receive(files: &Files, id: Option<OperationId>, disk_bytes: u64, data: Chunks<'_>) -> Result<()> {
+pub(super) async fn receive(
+    files: &Files,
+    id: Option<OperationId>,
+    disk_bytes: u64,
+    data: UploadParts<'_>,
+) -> Result<()> {
     let file = files.run(|files| Ok(File::options().write(true).open(upload_path(files))?)).await?;
     fill_and_check(file, upload_path(files), disk_bytes, data).await?;
     files
@@ -55,7 +62,7 @@ pub(super) async fn receive(files: &Files, id: Option<OperationId>, disk_bytes: 
 }
 
 /// Receives an upload for another driver. qcow2 cannot be read as a stream, so it passes through a local file.
-pub(crate) async fn read_upload(volume: &VolumeRef, disk_bytes: u64, data: Chunks<'_>) -> Result<NbdReader> {
+pub(crate) async fn read_upload(volume: &VolumeRef, disk_bytes: u64, data: UploadParts<'_>) -> Result<NbdReader> {
     let scratch = ScratchFile::new(volume).await?;
     let path = scratch.path().to_owned();
     let file = volume.io(move |volume| create_private(&path, volume.owner)).await?;
@@ -64,24 +71,51 @@ pub(crate) async fn read_upload(volume: &VolumeRef, disk_bytes: u64, data: Chunk
     serve(&chain, Extents::Data).await
 }
 
-async fn fill_and_check(file: File, path: PathBuf, disk_bytes: u64, data: Chunks<'_>) -> Result<()> {
+async fn fill_and_check(file: File, path: PathBuf, disk_bytes: u64, data: UploadParts<'_>) -> Result<()> {
     // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.
-    let mut bytes_left = disk_bytes + disk_bytes / 32 + (16 << 20);
-    let too_long =
-        move || Refusal::new(Code::TooLong, format!("the file is too long for a disk of {}", size::print(disk_bytes)));
-    let limited = data.map(move |chunk| {
-        let chunk = chunk?;
-        bytes_left = bytes_left.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
-        Ok(chunk)
+    let bytes_max = disk_bytes + disk_bytes / 32 + (16 << 20);
+    let mut received_bytes = 0;
+    let chunks = data.flat_map(|part| match part {
+        Ok(UploadPart::Data(chunk)) => {
+            received_bytes += chunk.len() as u64;
+            let chunk = if received_bytes <= bytes_max { Ok(chunk) } else { Err(too_long(disk_bytes)) };
+            stream::iter([chunk]).boxed()
+        }
+        Ok(UploadPart::Check(verdict)) => {
+            // The writer asks for a chunk while it writes the last one. After an empty one, all data is in the file.
+            let answer = answer(verdict, path.clone(), received_bytes, disk_bytes);
+            stream::iter([Ok(Bytes::new())]).chain(stream::once(answer)).boxed()
+        }
+        Err(error) => stream::iter([Err(error)]).boxed(),
     });
-    write_sparse(file, limited.boxed()).await?;
-    off_thread(move || {
-        check_upload_header(Header::read(&path)?, disk_bytes)?;
-        Ok(qcow2_check::check(&File::open(&path)?)
-            .map(drop)
-            .map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?)
-    })
-    .await
+    write_sparse(file, chunks.boxed()).await?;
+    off_thread(move || check(&path, disk_bytes)).await
+}
+
+fn too_long(disk_bytes: u64) -> VolumeError {
+    Refusal::new(Code::TooLong, format!("the file is too long for a disk of {}", size::print(disk_bytes))).into()
+}
+
+/// Checks the data so far. Returns an empty chunk, so that the upload goes on.
+async fn answer(verdict: Verdict, path: PathBuf, received_bytes: u64, disk_bytes: u64) -> Result<Bytes> {
+    let checked = off_thread(move || {
+        // Zeros at the end have not extended the file.
+        File::options().write(true).open(&path)?.set_len(received_bytes)?;
+        check(&path, disk_bytes)
+    });
+    let _unheard = match checked.await {
+        Ok(()) => verdict.send(Ok(())),
+        Err(VolumeError::Refused(refusal)) => verdict.send(Err(refusal)),
+        Err(error) => return Err(error),
+    };
+    Ok(Bytes::new())
+}
+
+/// It blocks.
+fn check(path: &Path, disk_bytes: u64) -> Result<()> {
+    check_upload_header(Header::read(path)?, disk_bytes)?;
+    qcow2_check::check(&File::open(path)?).map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
+    Ok(())
 }
 
 /// It blocks.

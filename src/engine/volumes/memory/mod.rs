@@ -9,10 +9,11 @@ use crate::directory::{PARTIAL, UPLOAD, read_small};
 use crate::transfer::{Decoder, Summary};
 use crate::{
     Access, Change, ChunkSet, Chunks, Data, LABEL_FILE, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader,
-    Taken, Transfer, VolumeDriver, VolumeError, VolumeRef,
+    Taken, Transfer, UploadParts, VolumeDriver, VolumeError, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_host::files::remove_if_exists;
+use blixard_engine_host::upload::UploadPart;
 use blixard_engine_hypervisor::{BlockSource, Instance, Qcow2Chain};
 use blixard_engine_state::{DiskFormat, OperationId, SnapshotId};
 use blixard_text::{Code, Refusal};
@@ -110,10 +111,17 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>> {
     Ok((!bytes.is_empty()).then(|| serde_json::from_slice(bytes)).transpose().map_err(io::Error::from)?)
 }
 
-async fn uploaded_blocks(mut data: Chunks<'_>) -> Result<Blocks> {
+async fn uploaded_blocks(mut data: UploadParts<'_>) -> Result<Blocks> {
     let mut length = 0;
     let mut start = Vec::new();
-    while let Some(chunk) = data.try_next().await? {
+    while let Some(part) = data.try_next().await? {
+        let chunk = match part {
+            UploadPart::Data(chunk) => chunk,
+            UploadPart::Check(verdict) => {
+                let _unheard = verdict.send(Ok(()));
+                continue;
+            }
+        };
         length += chunk.len() as u64;
         if length <= ENCODED_BYTES_MAX as u64 {
             start.extend_from_slice(&chunk);
@@ -193,7 +201,13 @@ impl VolumeDriver for MemoryDriver {
     }
 
     /// An encoded volume keeps its blocks. Of any other data, block 0 gets the number of bytes.
-    async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
+    async fn upload(
+        &self,
+        volume: &VolumeRef,
+        id: Option<OperationId>,
+        bytes: u64,
+        data: UploadParts<'_>,
+    ) -> Result<()> {
         let uploaded = Prepared::Uploaded(id, Layer::new(bytes, uploaded_blocks(data).await?));
         self.edit(volume, |slot| slot.prepared = Some(uploaded)).await
     }

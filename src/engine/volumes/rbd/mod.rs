@@ -15,7 +15,7 @@ use crate::nbd::{Extents, NBD_SCRIPT, NbdReader};
 use crate::scratch::{ScratchFile, private_socket};
 use crate::{
     Access, Change, ChunkSet, Chunks, Data, Layout, LiveDisk, Origin, Progress, Reader, Result, SnapshotReader, Taken,
-    Transfer, VolumeDriver, VolumeError, VolumeRef,
+    Transfer, UploadParts, VolumeDriver, VolumeError, VolumeRef,
 };
 use async_trait::async_trait;
 use blixard_engine_hypervisor::{BlockSource, Instance};
@@ -83,7 +83,13 @@ impl VolumeDriver for RbdDriver {
         if let Change::Revert(id) = change { snapshot::prepare_revert(namespace(volume)?, id).await } else { Ok(()) }
     }
 
-    async fn upload(&self, volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
+    async fn upload(
+        &self,
+        volume: &VolumeRef,
+        id: Option<OperationId>,
+        bytes: u64,
+        data: UploadParts<'_>,
+    ) -> Result<()> {
         replace::receive(volume, id, bytes, data).await
     }
 

@@ -2,14 +2,19 @@
 
 use super::{ASIDE, PREPARED, create, namespace};
 use crate::ceph::{CREATED, DISK, PARTIAL, UEFI_VARS};
-use crate::{Chunks, Companion, LABEL_FILE, Result, VolumeRef, dir};
+use crate::{Companion, LABEL_FILE, Result, UploadParts, VolumeRef, dir};
 use blixard_engine_state::OperationId;
 
 fn name(prefix: &str, id: Option<OperationId>) -> String {
     format!("{prefix}upload-{}", id.map_or(0, |id| id.0))
 }
 
-pub(super) async fn receive(volume: &VolumeRef, id: Option<OperationId>, bytes: u64, data: Chunks<'_>) -> Result<()> {
+pub(super) async fn receive(
+    volume: &VolumeRef,
+    id: Option<OperationId>,
+    bytes: u64,
+    data: UploadParts<'_>,
+) -> Result<()> {
     let mut reader = dir::read_upload(volume, bytes, data).await?;
     let partial = namespace(volume)?.partial().await?;
     create::import(&partial, &mut reader).await?;

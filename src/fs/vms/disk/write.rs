@@ -5,10 +5,11 @@ use crate::core::handles::{OpenContext, submit};
 use crate::core::table::RequestContext;
 use crate::core::truncations::{Holes, TruncationWatch};
 use crate::forward;
-use blixard_engine::local::vm_disks::DiskUpload;
+use blixard_api::document::CONFIRM_OFFSET;
+use blixard_engine::local::vm_disks::{DiskUpload, UploadPart};
 use blixard_engine_state::operation::check_replaceable;
 use blixard_engine_state::volume::named::VolumeState;
-use blixard_engine_state::{Command, Conditions, DiskKey, DiskWriteStatus, State, VmId, VmVerb};
+use blixard_engine_state::{Command, Conditions, DiskKey, DiskWriteStatus, EventKind, State, VmId, VmVerb};
 use blixard_engine_volumes::dir::qcow2::{HEADER_BYTES, Header, check_upload_header};
 use blixard_fs_tree::{ABORT_OFFSET, Handle, OpenMode, gone};
 use blixard_text::Refusal;
@@ -60,8 +61,10 @@ impl Sink for DiskSink {
             return Err(Refusal::invalid("invalid append: a disk is replaced as a whole; use > or cp").into());
         }
         let mut upload = match self.upload.take() {
-            Some(upload) => upload,
-            None => Upload::start(&self.open, self.disk, &data).await?,
+            Some(upload) if offset >= upload.written_bytes => upload,
+            None if offset == 0 => Upload::start(&self.open, self.disk, &data).await?,
+            // A confirmation has filled the hole, or was cancelled.
+            _ => return Err(Refusal::invalid(format!("invalid offset {offset}: write a disk in order")).into()),
         };
         upload.target.write_zeros(offset.saturating_sub(upload.written_bytes)).await?;
         upload.written_bytes = offset.saturating_add(data.len() as u64);
@@ -72,6 +75,25 @@ impl Sink for DiskSink {
         }
         self.upload = Some(upload);
         Ok(Progress::Accepted)
+    }
+
+    async fn confirm(&mut self) -> Result<(), Refusal> {
+        let Some(mut upload) = self.upload.take() else { return Ok(()) };
+        let hole_bytes = upload.truncations.hole_bytes();
+        let filled = upload.target.write_zeros(hole_bytes).await;
+        upload.written_bytes += hole_bytes;
+        upload.truncations.record_write(upload.written_bytes);
+        let target = self.upload.insert(upload).target.clone();
+        filled?;
+        match &*target {
+            Target::Local(upload) => self.open.record_error(upload.check(UploadPart::Check).await),
+            Target::Forwarded(file) => {
+                let confirmed = file.write(CONFIRM_OFFSET, Bytes::new()).resolve().await;
+                // The writer's next read of `wait` on this node must find the write.
+                self.open.server.engine().sync().await?;
+                confirmed.map(drop)
+            }
+        }
     }
 
     fn cancelled(&self) -> Option<Refusal> {
@@ -134,7 +156,7 @@ impl Target {
 
     async fn write(&self, mut data: Bytes) -> Result<(), Refusal> {
         let file = match self {
-            Target::Local(upload) => return upload.write(data).await,
+            Target::Local(upload) => return upload.write(UploadPart::Data(data)).await,
             Target::Forwarded(file) => file,
         };
         while !data.is_empty() {
@@ -188,6 +210,19 @@ fn is_being_written(state: &State, disk: DiskKey) -> Result<bool, String> {
             _ => Ok(false),
         },
     }
+}
+
+/// Fails while a failed write is the last thing that has happened to the disk. Its close may have reported nothing.
+pub(crate) fn check_last_write(state: &State, disk: DiskKey) -> Result<(), Refusal> {
+    let has_just_failed = match disk {
+        DiskKey::Root(id) => state.vms.get(id).is_some_and(|vm| {
+            vm.operations.failed_write().is_some()
+                && matches!(vm.history.iter().last(), Some((_, _, EventKind::DiskWrite(DiskWriteStatus::Failed))))
+        }),
+        // Later work on the volume clears its `error`.
+        DiskKey::Named(id) => state.volumes.get(id).is_some_and(|volume| volume.failed_write.is_some()),
+    };
+    if has_just_failed { is_being_written(state, disk).map(drop).map_err(Refusal::fault) } else { Ok(()) }
 }
 
 /// Puts a failure into the writer's `err` on this node. It ends with the write, and a disk has one write at a time.

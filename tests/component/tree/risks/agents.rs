@@ -13,10 +13,9 @@ use blixard::engine::state::vm::ServiceStatus;
 use blixard::engine::state::vm::device::DeviceChange;
 use blixard::engine::state::vm::file_systems::FileSystem;
 use blixard::engine::state::{
-    ActualState, Command, ContainerInfo, DiskFormat, DiskImage, DiskJobOutcome, DiskWrite, DiskWriteStatus,
-    ENTRY_FORMAT, ExitKind, Firmware, HookVerb, JobExit, JobId, JobReport, KeyVerb, MemoryFile, MoveReport,
-    NamedVolume, NodeId, PlanVerb, Platform, Principal, SecretVerb, StorageVerb, TofuVerb, TokenVerb, VirtualHardware,
-    Vm, VmReport, VolumeReport,
+    ActualState, Command, ContainerInfo, DiskFormat, DiskImage, DiskJobOutcome, ENTRY_FORMAT, ExitKind, Firmware,
+    HookVerb, JobExit, JobId, JobReport, KeyVerb, MemoryFile, MoveReport, NamedVolume, NodeId, PlanVerb, Platform,
+    Principal, SecretVerb, StorageVerb, TofuVerb, TokenVerb, VirtualHardware, Vm, VmReport, VolumeReport,
 };
 use blixard::text::duration;
 use bytes::Bytes;
@@ -63,7 +62,6 @@ impl Scene {
             ["delivery", outcome] => self.deliver(outcome).await,
             ["run"] => self.start_run().await,
             ["exit", code] => self.end_newest_job(code.parse().unwrap()).await,
-            ["volume-write", volume, outcome] => self.write_volume(volume, outcome).await,
             [event, vm, ref arguments @ ..] => self.act_on_vm(event, vm, arguments).await,
             _ => panic!("unknown event {words:?}"),
         }
@@ -86,14 +84,6 @@ impl Scene {
                 let one =
                     FileSystem { path: path.into(), size_bytes: 100, used_bytes, inodes_percent: 1, is_full: false };
                 vec![VmReport::FileSystems(vec![one])]
-            }
-            ("disk-write", &[outcome]) => {
-                let end = if outcome == "done" {
-                    DiskWrite::new(DiskWriteStatus::Done)
-                } else {
-                    DiskWrite::failed("truncated")
-                };
-                vec![VmReport::DiskWrite(DiskWrite::new(DiskWriteStatus::Writing)), VmReport::DiskWrite(end)]
             }
             ("snapshot-due", []) => {
                 vec![VmReport::SnapshotDue { due_ms: vm.next_snapshot_ms(state.clocks.wall()).unwrap() }]
@@ -326,18 +316,6 @@ impl Scene {
         for report in [JobReport::Started { pid: 7, adapter: "process".into() }, JobReport::Ended { exit }] {
             self.report(ALPHA, Command::JobReport { job: job.id, attempt: job.attempt, report }).await;
         }
-    }
-
-    async fn write_volume(&mut self, name: &str, outcome: &str) {
-        self.report_volume(self.state().volumes.named(name).unwrap(), VolumeReport::Writing).await;
-        let state = self.state();
-        let volume = state.volumes.named(name).unwrap();
-        let work = volume.work.as_ref().unwrap().id;
-        let report = match outcome {
-            "done" => VolumeReport::Done { work, stored_bytes: 1 },
-            _ => VolumeReport::Failed { work, reason: "truncated".into() },
-        };
-        self.report_volume(volume, report).await;
     }
 }
 

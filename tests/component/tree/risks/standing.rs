@@ -102,16 +102,6 @@ const VM_STORAGE: &[Example] = &[
         "vms/db set image=huge",
         "vms/db set image=box2",
     ]),
-    example("disk-write-failed", "its old data: truncated", [
-        "@web; vms/web stop",
-        "! disk-write web failed; vms/web start",
-        "! disk-write web failed; ! disk-write web done",
-    ]),
-    example("volume-write-failed", "its old data: truncated", [
-        "volumes/new name=data size=8M",
-        "! volume-write data failed",
-        "! volume-write data failed; ! volume-write data done",
-    ]),
     example("snapshot-skipped", "was not taken", [
         "ann: vms/new name=web disk=64M snapshot-every=1h; vms/web start; ! wait 1h",
         "users/ann set disk-max=64M; ! snapshot-due web",

@@ -67,7 +67,11 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     assert_eq!(alpha.value("vms/web/status", "disk-job-error").unwrap_or_default(), "");
     ctl(beta, "stop grace=1h", "stopped");
     let mut backup = std::fs::read(beta.path("vms/web/disk")).unwrap();
-    std::fs::write(beta.path("vms/web/disk"), &backup[..backup.len() - 1]).unwrap();
+    let mut cut = std::fs::File::create(beta.path("vms/web/disk")).unwrap();
+    std::io::Write::write_all(&mut cut, &backup[..backup.len() - 1]).unwrap();
+    assert_eq!(cut.sync_all().unwrap_err().kind(), std::io::ErrorKind::InvalidInput);
+    drop(cut);
+    beta.try_read("vms/web/wait").unwrap_err();
     wait_for("err", || beta.read("err").contains("truncated"));
     // The count is in the second sector of the only data cluster, which is the last in the file.
     let count_at = backup.len() - (64 << 10) + 512;

@@ -49,7 +49,8 @@ fn boot(node: &Node, id: u64, count: u16, disk_mib: u16) {
 /// Waits for the outcome of a write to the disk.
 #[track_caller]
 fn assert_write(node: &Node, id: u64, outcome: &str, error: &str) {
-    node.wait(id);
+    let waited = std::fs::read(node.mount().join(format!("vms/{id}/wait")));
+    assert_eq!(waited.is_ok(), outcome == "done", "{waited:?}");
     assert_eq!(status(node, id, "disk-write"), outcome, "{}", node.read(&format!("vms/{id}/status")));
     assert!(status(node, id, "disk-write-error").contains(error), "{}", node.read(&format!("vms/{id}/status")));
 }
