@@ -1,13 +1,13 @@
 //! Sends a job its input from the command line: standard input, or the archive of `--files`.
 
-use super::{cancel_one, read_job};
+use super::{cancel_one, read_job, stdin};
 use blixard_client::Cluster;
 use blixard_client::view::JobState;
 use blixard_command::failure::{Failure, at};
 use blixard_command::output::warn;
 use blixard_ninep::client::{ClientError, ClientFile};
 use blixard_ninep::linux::open;
-use blixard_text::Code;
+use blixard_text::{Code, size};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::io;
@@ -15,6 +15,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
+/// The limit of a job's input (`engine::state::job::stored_input`).
+pub(super) const INPUT_BYTES_MAX: u64 = 1 << 30;
 /// Input up to this size goes into the log.
 const SMALL_INPUT_BYTES_MAX: usize = 1 << 20;
 /// The size of a write until then. Later ones are as large as possible, because those bypass the log.
@@ -27,6 +29,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A job's input, and a future to await at EOF, which fails if the input was truncated.
 pub(super) type InputSource = (Box<dyn AsyncRead + Send + Unpin>, BoxFuture<'static, io::Result<()>>);
+
+/// The node would refuse such a file only after the upload.
+pub(super) fn check_stdin_size() -> Result<(), Failure> {
+    let Some(bytes) = stdin::known_bytes().filter(|bytes| *bytes > INPUT_BYTES_MAX) else { return Ok(()) };
+    let (has, limit) = (size::print(bytes), size::print(INPUT_BYTES_MAX));
+    Err(Failure::Object(format!("the input is too long: it has {has}, and a job takes at most {limit}")))
+}
 
 /// True if the job's input has been closed as complete.
 async fn is_input_complete(client: &Cluster, job: &str) -> Result<bool, Failure> {
@@ -99,6 +108,7 @@ pub(crate) fn input_of(path: &str) -> Option<&str> {
 
 /// `blixard write jobs/ID/in`: streams standard input, which need not fit in one write.
 pub(crate) async fn write_input(client: &Cluster, path: &str) -> Result<(), Failure> {
+    check_stdin_size()?;
     let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
     let fed = feed(&file, path, (Box::new(tokio::io::stdin()), async { Ok(()) }.boxed())).await;
     // The node knows of its own failures, but would take the close after this one for the end of the input.

@@ -10,6 +10,7 @@ mod results;
 mod run_words;
 mod simulated;
 mod stale_files;
+mod stdin;
 mod wait;
 
 use crate::files::write_line;
@@ -28,12 +29,13 @@ use clap::Args;
 use files::Files;
 use follow::{EXIT_CANCELLED, Start, follow, follow_all, print_array, print_once};
 use futures::FutureExt;
-use input::{InputSource, feed_or_cancel, skip_sent_input};
+use input::{InputSource, check_stdin_size, feed_or_cancel, skip_sent_input};
 pub(super) use input::{input_of, write_input};
 pub(super) use results::Results;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
+use stdin::Stdin;
 pub(super) use wait::wait;
 
 /// How long the reader of our output may stall after the job was cancelled.
@@ -45,15 +47,19 @@ pub(super) const EXIT_NEVER_RAN: u8 = 125;
 pub struct Run {
     /// The shell command line to run. Attributes may precede it, unless it starts like one. Without it, a container
     /// image's own command runs
-    cmd: String,
+    #[arg(required_unless_present = "arguments")]
+    cmd: Option<String>,
     /// The job's attributes, such as image=NAME or timeout=1h
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
+    /// The command as a program and its arguments, which the job gets unchanged
+    #[arg(last = true, value_name = "ARGUMENT")]
+    arguments: Vec<String>,
     /// Stream the job's output and exit with its status: its exit code, 128 plus its signal, or 124 on a timeout.
     /// Interrupting or terminating this command cancels the job
     #[arg(short, long)]
     follow: bool,
-    /// Send standard input to the job
+    /// Send standard input to the job; the default for a redirected file or a pipeline, unless in= is given
     #[arg(short = 'i', long, conflicts_with = "files")]
     stdin: bool,
     /// Copy this directory's contents or this file, or unpack this tar archive (plain or compressed), into the job's
@@ -71,7 +77,26 @@ pub struct Run {
 
 impl Run {
     pub(super) fn sends_input(&self) -> bool {
-        self.stdin || self.files.is_some()
+        self.stdin || self.files.is_some() || Stdin::inspect() == Stdin::Redirected
+    }
+
+    /// Whether standard input becomes the job's. Fails rather than drop input that may be meant for the job.
+    fn takes_stdin(&self, has: impl Fn(&str) -> bool) -> Result<bool, Failure> {
+        if self.stdin || has("in=") {
+            return Ok(self.stdin);
+        }
+        match Stdin::inspect() {
+            Stdin::Unrelated => Ok(false),
+            // As with `--files /dev/stdin`.
+            _ if self.files.as_deref().is_some_and(stdin::is_named_by) => Ok(false),
+            _ if self.files.is_some() || has("every=") => Err(Failure::InvalidArguments(
+                "a job with --files or every= cannot get standard input; put the data among the files, or add < /dev/null",
+            )),
+            Stdin::Redirected => Ok(true),
+            Stdin::Shared => Err(Failure::InvalidArguments(
+                "standard input has data that may be meant for another command; --stdin sends it, and in=none leaves it",
+            )),
+        }
     }
 
     /// True if the command exits with the job's status.
@@ -102,9 +127,13 @@ pub struct Logs {
 
 /// Submits a job, and follows it if requested.
 pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure> {
-    let (cmd, attrs) = match run_words::split(&run.cmd, &run.attrs) {
+    let operands = Vec::from_iter(run.cmd.iter().chain(&run.attrs).map(String::as_str));
+    let (cmd, attrs) = match run_words::split(&operands, &run.arguments) {
         Ok(words) => words,
-        Err(failure) => return Err(mistaken::image_with_command(client, &run.cmd).await.unwrap_or(failure)),
+        Err(failure) => {
+            let first = run.cmd.as_deref().unwrap_or_default();
+            return Err(mistaken::image_with_command(client, first).await.unwrap_or(failure));
+        }
     };
     let has = |attribute: &str| attrs.iter().any(|word| word.starts_with(attribute));
     if run.follow && has("every=") {
@@ -115,6 +144,10 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
     if run.stdin && has("in=") && !has("in=open") {
         return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
     }
+    let takes_stdin = run.takes_stdin(has)?;
+    if takes_stdin {
+        check_stdin_size()?;
+    }
     // An empty command stands for that of the image.
     let has_command = cmd.is_empty() && (has("cmd=") || has("argv="));
     let mut words = if has_command { Vec::new() } else { vec![quote_attribute(&format!("cmd={cmd}"))] };
@@ -122,7 +155,7 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
     words.extend(attrs.iter().map(|word| quote_attribute(word)));
     if !has("in=") {
         let input_mode = if run.files.is_some() { "in=files" } else { "in=none" };
-        words.push(if run.stdin { "in=open" } else { input_mode }.to_owned());
+        words.push(if takes_stdin { "in=open" } else { input_mode }.to_owned());
     }
     let mut line = words.join(" ") + "\n";
     let source = match &run.files {
@@ -135,7 +168,7 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
             }
             Some(files.open()?)
         }
-        None if run.stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
+        None if takes_stdin => Some((Box::new(tokio::io::stdin()) as _, async { Ok(()) }.boxed())),
         None => None,
     };
     let source = match source {
@@ -152,11 +185,8 @@ pub(super) async fn run(client: &Cluster, run: &Run) -> Result<ExitCode, Failure
             print(format!("{job}\n").as_bytes())?;
         }
         simulated::warn(client).await;
-        if !run.sends_input() && !has("in=") {
-            crate::job_warnings::warn_of_unread_input();
-        }
         if !has("image=") && !has("vm=") {
-            mistaken::warn_of_image(client, cmd).await;
+            mistaken::warn_of_image(client, &cmd).await;
         }
         feed_and_follow(&link, &job, source, run.follow).await
     };

@@ -72,7 +72,8 @@ impl StaleFiles {
             let entry = entry?;
             // The results are being assembled in a directory within the target.
             let is_staging = new.starts_with(entry.path());
-            if !is_staging && new.join(entry.file_name()).symlink_metadata().is_err() {
+            let is_backup = entry.file_name().as_encoded_bytes().ends_with(b"~");
+            if !is_staging && !is_backup && new.join(entry.file_name()).symlink_metadata().is_err() {
                 self.foreign.add(entry.path());
             }
         }
@@ -87,7 +88,7 @@ impl StaleFiles {
         if result.len() == existing.len() && has_same_contents(&file, old).unwrap_or(false) {
             return file.set_modified(result.modified()?.max(existing.modified()?));
         }
-        if !arrival.is_exclusive && existing.mtime() > result.mtime() {
+        if existing.mtime() > result.mtime() {
             self.backups.add(back_up(old)?);
         }
         file.set_modified(arrival.time)

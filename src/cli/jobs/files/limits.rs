@@ -2,6 +2,7 @@
 //! after the upload.
 
 use super::survey::{PAGE_BYTES, Survey, Usage};
+use crate::jobs::input::INPUT_BYTES_MAX;
 use blixard_client::Cluster;
 use blixard_command::kind;
 use blixard_ninep::client::ClientError;
@@ -9,8 +10,6 @@ use blixard_ninep::linux::open;
 use blixard_text::size;
 use std::fmt;
 
-/// The limit of a job's input (`engine::state::job::stored_input`).
-const INPUT_BYTES_MAX: u64 = 1 << 30;
 /// The inodes of a sandbox's working directory, including its own (`engine::adapters::process::limits`).
 const SANDBOX_FILES_MAX: u64 = 65_536;
 /// The least `disk=`.

@@ -82,6 +82,32 @@ fn a_later_edit_is_kept_and_a_full_directory_is_named() {
 }
 
 #[test]
+fn an_edit_of_a_members_result_is_kept() {
+    let node = Node::qemu();
+    let script = r#"id=$(blixard run 'echo job > notes; touch -d @1000 notes' count=2); blixard job results $id .
+        echo mine > 1/notes; blixard job results $id . 2> /dev/null; blixard job results $id .; grep . */* | xargs"#;
+    assert_eq!(run(&node, script), "0/notes:job 1/notes:job 1/notes.~1~:mine\n");
+    delete_jobs_and_assert_clean(&node);
+}
+
+#[test]
+fn redirected_input_is_sent_or_the_command_is_refused() {
+    let node = Node::qemu();
+    let script = r#"seq 3 > rows; truncate -s 2G huge; echo abc > 'a b'
+        blixard run 'wc -l' -f < rows; { sleep 0.5; cat rows; } | blixard run 'wc -l' -f
+        blixard run 'wc -l' -f in=none < rows
+        while read -r n; do blixard run "echo $n; cat" -f; done < rows | xargs
+        blixard run -f --files 'a b' -- wc -c 'a b'; blixard run -f timeout=1m 'i=7; echo $i'
+        before=$(cat $N/jobs/list | wc -l)
+        cat rows | { read -r n; blixard run 'wc -l' -f 2> /dev/null || echo $?; }
+        blixard run 'wc -l' -f --files 'a b' < rows 2> /dev/null || echo $?
+        blixard run 'wc -l' -f --stdin < huge 2> /dev/null || echo $?
+        test $(cat $N/jobs/list | wc -l) = $before"#;
+    assert_eq!(run(&node, script), "3\n3\n0\n1 2 3\n4 a b\n7\n125\n125\n125\n");
+    delete_jobs_and_assert_clean(&node);
+}
+
+#[test]
 fn a_schedule_keeps_its_files() {
     let node = Node::qemu();
     let script = r#"echo 'echo from the file' > script; id=$(blixard run 'sh script' --files script every=1s); rm script
