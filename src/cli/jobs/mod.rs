@@ -90,11 +90,11 @@ impl Run {
             // As with `--files /dev/stdin`.
             _ if self.files.as_deref().is_some_and(stdin::is_named_by) => Ok(false),
             _ if self.files.is_some() || has("every=") => Err(Failure::InvalidArguments(
-                "a job with --files or every= cannot get standard input; put the data among the files, or add < /dev/null",
+                "a job with --files or every= gets no standard input; put the data in --files, or add < /dev/null",
             )),
             Stdin::Redirected => Ok(true),
             Stdin::Shared => Err(Failure::InvalidArguments(
-                "standard input has data that may be meant for another command; --stdin sends it, and in=none leaves it",
+                "standard input has data that may be for another command; --stdin sends it, and in=none leaves it",
             )),
         }
     }

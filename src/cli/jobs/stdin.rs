@@ -1,4 +1,4 @@
-//! Finds out whether standard input is meant for the job. It reads nothing, because the data may be for a later command.
+//! Finds out whether standard input is meant for the job. It reads nothing: the data may be for a later command.
 
 use rustix::fs::{FileType, SeekFrom, fstat, seek, stat};
 use std::path::Path;

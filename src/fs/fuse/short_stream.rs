@@ -101,6 +101,10 @@ impl Samples {
         self.0.lock().retain(|sample| sample.taken.elapsed() < SAMPLE_LIFETIME);
     }
 
+    pub(super) fn forget_thread(&self, pid: u32) {
+        self.0.lock().retain(|sample| sample.reader.pid != pid);
+    }
+
     pub(super) fn take(&self, reader: Reader) -> Option<Arc<dyn Handle>> {
         let mut samples = self.0.lock();
         let position = samples.iter().position(|sample| sample.reader == reader)?;

@@ -21,7 +21,7 @@ const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(2);
 const COUNT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it waits for a stream to be generated. The caller may only want to know that the file exists.
 const GENERATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Reported after that. A program that relies on it meets an early end of file, and so cannot take a part for the whole.
+/// Reported after that. A program that relies on it meets an early end of file, and fails.
 const UNREACHABLE_BYTES: u64 = 1 << 47;
 /// Reported if there is no estimate. tar would archive a file of size 0 without opening it, and so miss the error.
 const UNKNOWN_BYTES: u64 = 4096;
@@ -215,9 +215,12 @@ pub(super) fn with_estimate(
         let program = Program::of(reader.pid);
         // A generated stream has no exact size before its open, so the stat opens it for the caller.
         if sizing == Sizing::Generated && program == Program::EarlySizer {
-            let generated = tokio::time::timeout(GENERATE_TIMEOUT, generate(&*mounted, &samples, reader)).await;
-            let size = if let Ok(Ok(size)) = generated { size } else { UNREACHABLE_BYTES };
-            return Ok(Attributes { size, ..file });
+            match tokio::time::timeout(GENERATE_TIMEOUT, generate(&*mounted, &samples, reader)).await {
+                Ok(Ok(size)) => return Ok(Attributes { size, ..file }),
+                // Such as a disk in use, whose estimate is an upper bound.
+                Ok(Err(refusal)) if !is_transient(&refusal) => {}
+                Ok(Err(_)) | Err(_) => return Ok(Attributes { size: UNREACHABLE_BYTES, ..file }),
+            }
         }
         let must_be_exact = sizing != Sizing::Generated && matches!(program, Program::Archiver | Program::EarlySizer);
         if sizing == Sizing::Long && !must_be_exact {
@@ -257,6 +260,8 @@ fn is_transient(refusal: &Refusal) -> bool {
 }
 
 async fn generate(mounted: &dyn Mountable, samples: &Arc<Samples>, reader: Reader) -> Result<u64, Refusal> {
+    // A node serves only a few exports at a time.
+    samples.forget_thread(reader.pid);
     let mode = OpenMode { read: true, ..OpenMode::default() };
     let handle = mounted.open(reader.uid, reader.inode, mode).resolve().await?.handle;
     let size = StreamRequest::Size.measure(&*handle).await?;

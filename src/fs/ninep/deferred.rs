@@ -49,12 +49,15 @@ impl NinepSession {
     }
 
     /// Runs `list` once the entries that another node has for this directory are known.
-    pub(super) fn with_remote_entries(
+    pub(super) fn with_remote_entries<F>(
         &mut self,
         fid: u32,
         responder: &mut Responder<'_>,
-        list: impl FnOnce(&mut NinepSession, Vec<DirEntry>, &mut Responder<'_>) -> Result<(), RequestError> + Send + 'static,
-    ) -> Result<(), RequestError> {
+        list: F,
+    ) -> Result<(), RequestError>
+    where
+        F: FnOnce(&mut NinepSession, Vec<DirEntry>, &mut Responder<'_>) -> Result<(), RequestError> + Send + 'static,
+    {
         let directory = self.fids.get(fid)?.directory()?;
         let asking = match self.tree.remote_entries(&directory.caller, directory.qid_path) {
             Completion::Now(remote) => return list(self, remote?, responder),

@@ -16,8 +16,9 @@ use super::vms::disk;
 use crate::core::facts::KindFacts;
 use blixard_engine_state::volume::named::VolumeState;
 use blixard_engine_state::{Command, Conditions, DiskKey, ObjectKind, Permission, State, VolumeId, VolumeVerb};
-use blixard_fs_tree::Behaviour;
+use blixard_fs_tree::{Behaviour, Handle, OpenMode};
 use blixard_text::Refusal;
+use std::sync::Arc;
 
 // The texts are live, because the state records the use of a volume with its VM.
 #[rustfmt::skip]
@@ -34,9 +35,7 @@ static OBJECT_FILES: &[FileDef] = &[
     row::ctl(1, VERBS),
     row::status(2, Live(render::status), "its state, size, VM and node, as `key value` lines"),
     row::json(3, Live(render::json), "its status as a JSON object"),
-    row::wait(4,
-        |request, mode| streams::wait_with_disk(request, mode, DiskKey::Named(VolumeId(request.object)), render::outcome),
-        "blocks until it has no work, then gives its state"),
+    row::wait(4, wait, "blocks until it has no work, then gives its state"),
     row::file(5, "data",
         Restricted(|request, mode| disk::open(request, DiskKey::Named(VolumeId(request.object)), mode)), Readers::OWNER,
         "its contents as a qcow2 file, to read or replace while no guest uses it").behaves_as(Behaviour::DISK),
@@ -104,6 +103,10 @@ static VERBS: &[Verb] = &[
         action: VerbAction::Command(|request, line| verb(request, line, VolumeVerb::Delete)),
     },
 ];
+
+fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    streams::wait_with_disk(request, mode, DiskKey::Named(VolumeId(request.object)), render::outcome)
+}
 
 fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VolumeVerb) -> Result<Command, Refusal> {
     Ok(Command::Volume { volume: VolumeId(request.object), verb, conditions: attributes.conditions()? })

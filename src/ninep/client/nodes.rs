@@ -1,6 +1,7 @@
 //! A list of interchangeable nodes, and connecting to the first one that answers.
 
-use super::{Client, ClientError, ClientOptions};
+use super::{Client, ClientError, ClientOptions, REQUEST_TIMEOUT};
+use crate::linux::open;
 use blixard_text::{Dial, Refusal};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -33,7 +34,7 @@ impl NodeList {
         self.0.iter().any(|dial| matches!(dial, Dial::Tls { .. }))
     }
 
-    /// Connects and attaches to the first node that answers. A node that is cut off from its cluster is the last resort.
+    /// Connects and attaches to the first node that answers. One that is cut off from its cluster comes last.
     pub async fn connect(&self, options: &ClientOptions) -> Result<Client, ConnectError> {
         let cut_off = OnceLock::new();
         let connected = self.first_to_answer(None, |dial| self.connect_unless_stale(dial, options, &cut_off)).await;
@@ -94,7 +95,7 @@ impl NodeList {
 impl Client {
     /// The age of the node's data, such as `16s`, if the node is cut off from its cluster.
     pub async fn stale_for(&self) -> Result<Option<String>, ClientError> {
-        let me = self.read_first("me").await?;
+        let me = self.open("me", open::READ_ONLY).await?.read_some(0, u32::MAX, Some(REQUEST_TIMEOUT)).await?;
         Ok(String::from_utf8_lossy(&me).lines().find_map(|line| Some(line.strip_prefix("stale ")?.trim().to_owned())))
     }
 

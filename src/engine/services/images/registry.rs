@@ -249,7 +249,7 @@ impl TarStream {
         header.set_mode(0o444);
         header.set_cksum();
         let start = self.bytes.saturating_add(TAR_BLOCK_BYTES);
-        let place = move |Chunk { offset, data, verdict: None }| match offset + data.len() as u64 <= bytes {
+        let place = move |Chunk { offset, data, .. }| match offset + data.len() as u64 <= bytes {
             true => Ok(Chunk { offset: start.saturating_add(offset), data, verdict: None }),
             false => Err(invalid("a blob is larger than its manifest says")),
         };
