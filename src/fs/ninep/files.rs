@@ -184,7 +184,7 @@ impl NinepSession {
                 responder.send(&reply)
             }
             Completion::Later(wait) => {
-                let send: SendReply = Box::new(move |responder: &mut Responder<'_>| responder.send(&reply));
+                let send: SendReply = Box::new(move |_, responder| responder.send(&reply));
                 let work = keep_open_during(file, wait, |_| RequestResult::Reply(send));
                 self.defer(responder.tag, RequestKind::Write { count: 0 }, None, work)
             }
