@@ -9,7 +9,7 @@ use blixard_text::{Code, Refusal, unknown};
 
 const ATTRIBUTES: &[&str] = &["name", "vm", "volume", "plan", "hook", "job", "hostdev"];
 /// Risks that a safe default has replaced. A script that accepts one keeps working.
-const RETIRED_RISKS: &[&str] = &["route-evaded"];
+const RETIRED_RISKS: &[&str] = &["disk-write-failed", "route-evaded", "volume-write-failed"];
 
 pub(crate) static VERBS: &[Verb] = &[
     Verb {
