@@ -258,7 +258,7 @@ async fn a_key_covers_the_input_but_not_the_nodes_defaults() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retired_risk_can_still_be_accepted() {
     let cluster = Cluster::new().await;
-    cluster.write("risks/ctl", "accept name=route-evaded\n").await.unwrap();
+    cluster.write("risks", "accept name=route-evaded\n").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
