@@ -340,7 +340,8 @@ async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitC
         _ => at.clone(),
     };
     let client = at.connect(large_messages).await?;
-    let command = explained(&client, dispatch(at, &client, verb));
+    // The future is large, and each wrapper of an unoptimized build would copy it on the stack.
+    let command = explained(&client, Box::pin(dispatch(at, &client, verb)));
     if verb.is_query() { fail_if_stale(&client, command).await } else { command.await }
 }
 

@@ -1,6 +1,6 @@
 //! Makes `id=` cover a job's input. The node compares the input's checksum, since a job drops its input as it succeeds.
 
-use super::input::InputSource;
+use super::input::{INPUT_BYTES_MAX, InputSource};
 use blixard_client::{Cluster, view};
 use blixard_command::failure::Failure;
 use futures::FutureExt;
@@ -10,8 +10,6 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 
 /// The first rules that have `input-id=`.
 const RULES_MIN: u8 = 29;
-/// The limit of a job's input. It also bounds the copy of an endless stream.
-const INPUT_BYTES_MAX: u64 = 1 << 30;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Adds `input-id=` to the job's line. The checksum is needed before the upload, so the job gets a temporary copy.

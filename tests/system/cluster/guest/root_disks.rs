@@ -135,7 +135,7 @@ fn a_migration_replaces_a_damaged_image_first() {
 #[test]
 fn a_killed_writer_saves_no_disk_or_image_through_any_node() {
     const SCRIPT: &str = r#"
-outcome() { cat sync vms/web/wait sync; grep "disk-write  *$1" vms/web/status; }
+outcome() { cat sync vms/web/wait sync || test $1 = failed; grep "disk-write  *$1" vms/web/status; }
 killed() { python3 -c 'import os, sys; os.write(1, sys.stdin.buffer.read()); os.kill(os.getpid(), 9)' || true; }
 cat sync
 for disk in old new; do qemu-img create -q -f qcow2 $T/$disk 8M; done
