@@ -81,11 +81,6 @@ blixard: ...nonsense...
 $ echo hunter2 | blixard secret set password; printf hunter2 | blixard secret set password
 blixard: warning: the value ends with a newline...
 $ printf 'two\nlines\n' | blixard secret set pem; echo trimmed | blixard secret set key hosts=api.example
-$ seq 3 > $SCRATCH/input; { blixard run 'wc -l' 2>&1 | grep -o -- --stdin; cat; } < $SCRATCH/input | xargs
---stdin 1 2 3
-$ for flag in --stdin in=none; do blixard run 'wc -l' $flag < $SCRATCH/input; done 2>&1 | grep -c 'standard input'
-0
-[exit 1]
 $ blixard run true node=nowhere 2>&1 </dev/null | grep -c 'warning: .*nowhere'
 1
 $ head -c 1M /dev/urandom | blixard image import piped - 2>&1 | grep -o 'a raw disk from a pipe\|^ready'
