@@ -6,7 +6,8 @@ use super::reply_queue::{Accepted, ReadSize, ReplyQueue, Work};
 use super::table::{CloneFile, KindTable};
 use super::warnings::{AcceptedWrite, Preview, rehearse, take_preview, warning_lines};
 use blixard_api::call::{Line, REPLY_ATTRIBUTE, asks_for_call_reply, asks_for_preview};
-use blixard_engine_state::{Command, Reply, State};
+use blixard_engine_log::RECORD_BYTES_MAX;
+use blixard_engine_state::{Command, Entry, EntryId, Reply, State};
 use blixard_fs_tree::{Completion, Handle, Lines, OpenMode};
 use blixard_text::attrs::{self, shown};
 use blixard_text::{Attr, Refusal, typography};
@@ -84,6 +85,17 @@ impl CloneHandle {
     pub(super) fn new(open: OpenContext, kind: &'static KindTable, file: &'static CloneFile, mode: OpenMode) -> Self {
         let (numbers, earlier_numbers) = (ReplyBuffer::default(), Mutex::default());
         CloneHandle { open, kind, file, mode, numbers, earlier_numbers, queue: OnceLock::new() }
+    }
+
+    /// Whether these lines are too many for one entry of the log. A command is larger than a short line.
+    pub(super) fn exceeds_one_entry(&self, lines: &Lines) -> bool {
+        // The write itself reports a malformed line.
+        let Ok(numbered) = self.commands(&self.open, lines) else { return false };
+        let id = EntryId { node: self.open.server.node(), boot: u64::MAX, n: u64::MAX };
+        let mut commands: Vec<Command> = numbered.into_iter().map(|(_, command)| command).collect();
+        commands.push(Command::Call);
+        let entry = Entry { id, at: self.open.server.state().now(), by: self.open.principal(), commands };
+        entry.encode().len() > RECORD_BYTES_MAX
     }
 
     fn start_queue(&self) -> &Arc<ReplyQueue> {

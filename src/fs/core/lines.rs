@@ -9,6 +9,7 @@
 //! its lines are numbered throughout, and a refusal is repeated for all its later writes. Otherwise the rest of a
 //! refused line would pass for a line, and a program that checks only its last write would succeed with a part.
 
+use super::clone_file::CloneHandle;
 use super::handles::OpenContext;
 use super::permissions::recheck_write;
 use blixard_api::document::CONFIRM_OFFSET;
@@ -26,16 +27,18 @@ use tokio::task::coop::unconstrained;
 /// The block size of dd(1). No usual program cuts its output into smaller buffers.
 const BUFFER_BYTES_MIN: usize = 512;
 
+/// So little text fits into one entry of the log, however short its lines are.
+const SMALL_BATCH_BYTES: usize = 2048;
+
 /// What the lines of an open file are for.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Requests,
     /// Requests whose refusals are replies too.
     Calls,
     /// New objects, whose numbers the writer can read.
-    Creation,
+    Creation(Arc<CloneHandle>),
     /// New objects, through a write-only open. That can be no dialogue, so all its writes are a sweep.
-    BulkCreation,
+    BulkCreation(Arc<CloneHandle>),
 }
 
 pub(super) struct LineFile {
@@ -103,7 +106,7 @@ impl Handle for LineFile {
             let Some(line) = std::mem::take(&mut *turn).last_line() else { return target.file.read(offset, count) };
             Completion::Later(Box::pin(async move {
                 let ended = target.write_last_line(line).await;
-                if target.purpose != Purpose::Calls {
+                if !matches!(target.purpose, Purpose::Calls) {
                     ended?;
                 }
                 let reading = target.file.read(offset, count);
@@ -178,9 +181,9 @@ impl Target {
         match self.purpose {
             _ if batch.text.len() > TEXT_BYTES_MAX => false,
             Purpose::Requests | Purpose::Calls => true,
-            Purpose::Creation => batch.line_count == 1,
+            Purpose::Creation(_) => batch.line_count == 1,
             // The refusal of a blank line must not end a sweep that has not begun.
-            Purpose::BulkCreation => is_blank(&batch.text),
+            Purpose::BulkCreation(_) => is_blank(&batch.text),
         }
     }
 
@@ -198,8 +201,9 @@ impl Target {
         }
         let has_newline = !batches.is_empty();
         let is_whole_text = writer.lines_done == 0 && writer.buffer.unfinished().is_none() && unfinished.is_none();
-        let may_skip_blank = !is_whole_text || batches.len() > 1;
-        for batch in batches {
+        let transactions: Vec<Batch> = batches.into_iter().flat_map(|batch| self.transactions(batch)).collect();
+        let may_skip_blank = !is_whole_text || transactions.len() > 1;
+        for batch in transactions {
             // A clone file refuses a text without attributes, but a part of a text may have only comments.
             if !(may_skip_blank && is_blank(&batch.text)) {
                 self.file.write_lines(writer.lines(batch.text)).resolve().await?;
@@ -213,6 +217,17 @@ impl Target {
         }
         // Shells ignore errors at close, so `printf stpo > ctl` must fail now.
         self.rehearse(writer.lines(line)).await.map_err(|refusal| self.record(as_whole_line(refusal)))
+    }
+
+    /// A batch is one transaction, unless the log would refuse that for its size.
+    fn transactions(&self, batch: Batch) -> Vec<Batch> {
+        let (Purpose::Creation(new) | Purpose::BulkCreation(new)) = &self.purpose else { return vec![batch] };
+        let is_small = batch.text.len() <= SMALL_BATCH_BYTES;
+        if is_small || !new.exceeds_one_entry(&Lines::alone(batch.text.clone().into())) {
+            return vec![batch];
+        }
+        let mut buffer = LineBuffer::default();
+        batch.text.chunks(SMALL_BATCH_BYTES).flat_map(|part| buffer.push(part)).collect()
     }
 
     async fn refuse_long_line(&self, line: Lines) -> Result<(), Refusal> {

@@ -75,6 +75,8 @@ fn open_unguarded(
         return Ok(OpenedFile { handle, stream: true, takes_lines: false });
     }
     let text = || TextHandle::new(request, qid_path, file, quota.cloned());
+    let mut purpose =
+        if file.behaviour.blocking == Some(BlockingKind::Reply) { Purpose::Calls } else { Purpose::Requests };
     let handle: Arc<dyn Handle> = match &file.content {
         FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => {
             Arc::new(text())
@@ -86,7 +88,9 @@ fn open_unguarded(
         FileContent::Replaceable(definition) => replaceable::open(text(), definition, mode),
         FileContent::New(clone_file) => {
             let kind = request.server.layout().kind(QidParts::unpack(qid_path).kind).ok_or_else(gone)?;
-            Arc::new(CloneHandle::new(OpenContext::of(request), kind, clone_file, mode))
+            let new = Arc::new(CloneHandle::new(OpenContext::of(request), kind, clone_file, mode));
+            purpose = if mode.read { Purpose::Creation(new.clone()) } else { Purpose::BulkCreation(new.clone()) };
+            new
         }
         FileContent::Stream(stream, _)
         | FileContent::AdminOnly(stream, _)
@@ -97,19 +101,10 @@ fn open_unguarded(
     let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));
     let takes_lines = mode.write && file.behaviour.writes.takes_lines();
     if mode.write && file.behaviour.writes == Writes::Lines {
-        let handle = Arc::new(LineFile::new(handle, OpenContext::of(request), purpose_of(file, mode)));
+        let handle = Arc::new(LineFile::new(handle, OpenContext::of(request), purpose));
         return Ok(OpenedFile { handle, stream, takes_lines });
     }
     Ok(OpenedFile { handle, stream, takes_lines })
-}
-
-fn purpose_of(file: &FileDef, mode: OpenMode) -> Purpose {
-    match file.content {
-        FileContent::New(_) if mode.read => Purpose::Creation,
-        FileContent::New(_) => Purpose::BulkCreation,
-        _ if file.behaviour.blocking == Some(BlockingKind::Reply) => Purpose::Calls,
-        _ => Purpose::Requests,
-    }
 }
 
 /// Charges an open to the user's quota. Admins are exempt.

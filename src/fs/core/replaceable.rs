@@ -176,7 +176,9 @@ impl Sink for TextSink {
 
     fn close(&mut self, end: End) -> Result<(), Refusal> {
         let Some(draft) = self.draft.take() else { return self.check_not_emptied() };
-        let is_cut_short = draft.is_held() || (end == End::Aborted && draft.is_buffered);
+        // Whole lines that were appended do not depend on those that are missing.
+        let needs_rest = !draft.append || draft.is_buffered;
+        let is_cut_short = draft.is_held() || (end == End::Aborted && needs_rest);
         if !is_cut_short {
             return Ok(());
         }

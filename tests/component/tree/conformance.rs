@@ -1,7 +1,7 @@
 //! Conformance: rules that hold for every file in the tree, whatever its contents.
 
 use super::harness::{Cluster, read_all, resolve, write};
-use blixard::fs::tree::{CreateKind, FileKind, Handle, OpenMode, QidPath, Stat, Tree};
+use blixard::fs::tree::{CreateKind, END_LINE_OFFSET, FileKind, Handle, OpenMode, QidPath, Stat, Tree};
 use blixard::text::Code;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -184,7 +184,12 @@ async fn every_text_file_rejects_garbage_and_records_it_in_err() {
         all.iter().filter(|(path, _, stat)| writable(stat) && !["console", "vnc"].contains(&name(path)))
     {
         for garbage in [&b"\0\0\0"[..], b"\xff\xfe!", b"}{ \" $(reboot)", b"='", &[b'x'; 70_000]] {
-            let refusal = write(&*open(&cluster, stat, WRITE), garbage).await.unwrap_err();
+            let file = open(&cluster, stat, WRITE);
+            let refusal = match write(&*file, garbage).await {
+                // A file that only answers questions checks a line when it ends.
+                Ok(_) => resolve(file.write(END_LINE_OFFSET, bytes::Bytes::new())).await.expect_err(path),
+                Err(refusal) => refusal,
+            };
             assert!(matches!(refusal.code, Code::Invalid | Code::TooLong), "{path}: {refusal}");
             assert!(refusal.message.len() < 1_000, "{path}: {refusal}");
             let errors = cluster.read("err").await;

@@ -1,6 +1,6 @@
 //! The tree inside a guest: what it sees, the table of what it may not do, and the fate of its children.
 
-use super::harness::{Cluster, read_all, resolve, write};
+use super::harness::{Cluster, read_all, resolve, with_newlines, write};
 use blixard::engine::state::{Command, Guest, VmId};
 use blixard::fs::GuestView;
 use blixard::fs::tree::{Caller, Credential, OpenMode, QidPath, Tree};
@@ -45,7 +45,7 @@ impl Inside {
 
     async fn write(&self, path: &str, text: &str) -> Result<usize, Refusal> {
         let file = self.0.open(&self.1, self.find(path)?, OpenMode { write: true, ..OpenMode::default() })?;
-        write(&*file.handle, text).await
+        write(&*with_newlines(file).handle, text).await
     }
 }
 

@@ -140,6 +140,14 @@ async fn a_sweep_of_any_size_creates_every_object_and_a_read_has_all_numbers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_write_of_short_lines_may_exceed_one_entry_of_the_log() {
+    let cluster = Cluster::new().await;
+    let new = open(&cluster, "jobs/new", READ_WRITE);
+    write(&*new, "cmd=a at=1h\n".repeat(4_000)).await.unwrap();
+    assert_eq!((reply(&*new).await.lines().count(), cluster.read("err").await), (4_000, String::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_line_may_be_longer_than_its_writers_buffer() {
     let cluster = Cluster::new().await;
     let line = format!("cmd='echo {}' at=1h\n", "x".repeat(3_000));
@@ -174,7 +182,7 @@ async fn the_refused_write_of_a_sweep_can_be_repeated() {
     let new = open(&cluster, "vms/new", WRITE);
     write(&*new, "name=a image=tiny memory=64M\nname=b ima").await.unwrap();
     assert_eq!(write(&*new, "ge=tiny memory=64M\n").await.unwrap_err().code, Code::Exists);
-    cluster.write("vms/b/ctl", "rename name=c\n").await.unwrap();
+    cluster.write("vms/b/ctl", "set name=c\n").await.unwrap();
     write(&*new, "ge=tiny memory=64M\n").await.unwrap();
     write(&*new, "name=d image=tiny memory=64M\n").await.unwrap();
     assert_eq!(vm_count(&cluster), 4);
@@ -194,8 +202,8 @@ async fn whole_verbs_on_one_open_are_independent() {
 async fn routes_are_replaced_by_whole_lines_or_not_at_all() {
     let cluster = Cluster::new().await;
     let old = "user=ann -> queue=old\n";
-    let rules = String::from_iter((0..100).map(|number| format!("user=u{number:02} -> queue=new\n")));
-    for size in [100, 220, 1 << 20] {
+    let rules = String::from_iter((0..100).map(|number| format!("user=u{number:02} -> queue=fresh\n")));
+    for size in [100, 240, 1 << 20] {
         cluster.write("jobs/routes", old).await.unwrap();
         let routes = open(&cluster, "jobs/routes", WRITE);
         let faulty = rules.replace("u90 -> queue", "u90 -> color");

@@ -113,7 +113,8 @@ async fn a_damaged_stream_never_ends_like_a_whole_one() {
     assert_eq!(cluster.open(&cluster.caller(1001), "backups/late/source", read).err().unwrap().code, Code::Denied);
 
     let source = cluster.open_rw("backups/late/source");
-    for invalid in ["", "backup=db@late", "backup=db@late file=memory", "vms=db", "vms=1-1 backup=db@late file=disk"] {
+    for invalid in ["\n", "backup=db@late", "backup=db@late file=memory", "vms=db", "vms=1-1 backup=db@late file=disk"]
+    {
         assert_eq!(write(&*source, invalid).await.unwrap_err().code, Code::Invalid, "{invalid}");
     }
     write(&*source, "backup=db@late file=disk").await.unwrap();

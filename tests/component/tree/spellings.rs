@@ -21,9 +21,9 @@ async fn sizes() {
     assert_contains(&cluster, "vms/1/spec", " memory=64M disk=1536M ").await;
     assert_invalid(&cluster, "vms/new", "image=tiny memory=1,5G", "a comma is ambiguous").await;
 
-    let rules = "# größe 2GB\nmemory>=1.5G\tdisk<=1024m -> max-memory='8 GB'  # 8GB\r\n-> reject='memory=2GB'";
+    let rules = "# größe 2GB\nmemory>=1.5G\tdisk<=1024m -> max-memory='8 GB'  # 8GB\r\n-> reject='memory=2GB'\n";
     cluster.write("jobs/routes", rules).await.unwrap();
-    let stored = "# größe 2GB\nmemory>=1536M\tdisk<=1024m -> max-memory=8G  # 8GB\r\n-> reject='memory=2GB'";
+    let stored = "# größe 2GB\nmemory>=1536M\tdisk<=1024m -> max-memory=8G  # 8GB\r\n-> reject='memory=2GB'\n";
     assert_eq!(cluster.read("jobs/routes").await, stored);
 }
 

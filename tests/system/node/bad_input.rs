@@ -24,6 +24,7 @@ impl FuseClient {
 
 impl Client for FuseClient {
     fn write(&mut self, path: &[u8], data: &[u8]) -> Result<(), Refused> {
+        let data = &ended(path, data);
         let mut file = std::fs::File::options().append(true).open(self.full_path(path)).map_err(to_refused)?;
         let n = file.write(data).map_err(to_refused)?;
         assert_eq!(n, data.len(), "a short write");
@@ -31,6 +32,7 @@ impl Client for FuseClient {
     }
 
     fn ask(&mut self, path: &[u8], data: &[u8]) -> Result<Vec<u8>, Refused> {
+        let data = &ended(path, data);
         let mut file =
             std::fs::File::options().read(true).write(true).open(self.full_path(path)).map_err(to_refused)?;
         file.write_all(data).map_err(to_refused)?;
@@ -82,6 +84,12 @@ const HELD_FID: u32 = 2;
 const SYMLINK: u8 = 0x02;
 const NONBLOCK: u32 = 0o4000;
 const COUNT: u32 = 8192;
+
+/// The lines of a case are one transaction only if the last has its newline.
+fn ended(path: &[u8], data: &[u8]) -> Vec<u8> {
+    let takes_lines = blixard::api::behaviour::Behaviour::of_path(&String::from_utf8_lossy(path)).writes.takes_lines();
+    if takes_lines && data.contains(&b'\n') { blixard::text::lines::terminated(data.into()) } else { data.into() }
+}
 
 fn encode_string(text: &[u8]) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_le_bytes(), text].concat()
@@ -268,10 +276,12 @@ impl NinePClient {
 
 impl Client for NinePClient {
     fn write(&mut self, path: &[u8], data: &[u8]) -> Result<(), Refused> {
+        let data = &ended(path, data);
         self.with_open(path, 1, |client| client.write_all(data))
     }
 
     fn ask(&mut self, path: &[u8], data: &[u8]) -> Result<Vec<u8>, Refused> {
+        let data = &ended(path, data);
         self.with_open(path, 2, |client| client.write_all(data).and_then(|()| client.read_all()))
     }
 

@@ -439,12 +439,13 @@ fn write_is_accepted_or_rejected_as_a_whole() {
         for (length, fits) in [
             (WRITE_BYTES_MAX - 1, true),
             (WRITE_BYTES_MAX, true),
+            (WRITE_BYTES_MAX + 1, false),
             (WRITE_BYTES_MAX + 4096, false),
             (2 * WRITE_BYTES_MAX, false),
         ] {
             let lines = &mut text[aligned + offset..][..length];
             lines.fill(b'#');
-            lines[..11].copy_from_slice(b"image=tiny\n");
+            lines[..11].copy_from_slice(b"image=tiny ");
             lines[length - 1] = b'\n';
             let mut new = std::fs::File::options().write(true).open(node.mount().join("vms/new")).unwrap();
             let before = std::fs::read_dir(node.mount().join("vms")).unwrap().count();

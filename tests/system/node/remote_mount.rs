@@ -287,7 +287,7 @@ fn remote_write_is_accepted_or_rejected_as_a_whole() {
         for (length, fits) in [(WRITE_BYTES_MAX, true), (WRITE_BYTES_MAX + 4096, false), (2 * WRITE_BYTES_MAX, false)] {
             let lines = &mut text[aligned + offset..][..length];
             lines.fill(b'#');
-            lines[..11].copy_from_slice(b"image=tiny\n");
+            lines[..11].copy_from_slice(b"image=tiny ");
             lines[length - 1] = b'\n';
             let mut new = std::fs::File::options().write(true).open(remote.join("vms/new")).unwrap();
             let before = std::fs::read_dir(remote.join("vms")).unwrap().count();

@@ -12,15 +12,15 @@ use std::path::Path;
 
 /// Many of its prefixes are valid lines with another meaning. `{n}` is the number of the attempt.
 const SCRIPT: &str =
-    "name=a{n} image=tiny memory=64M note=one\r\n# image=tiny\nimage=tiny name=b{n} note='twö 2' cpus=2";
+    "name=a{n} image=tiny memory=64M note=one\r\n# image=tiny\nimage=tiny name=b{n} note='twö 2' cpus=2 memory=96M";
 
-/// The name, note and CPUs of each VM of an attempt.
+/// The memory, note and CPUs of each VM of an attempt.
 fn created(node: &Node, first_id: u64) -> Vec<String> {
     let spec = |id| std::fs::read(node.mount().join(format!("vms/{id}/spec"))).ok();
     let describe = |spec: Vec<u8>| {
         let words = Vec::from_iter(parse_document(&spec).unwrap().into_iter().flat_map(|line| line.attrs));
         let value = |key| words.iter().find(|word| word.key == key).and_then(|word| word.value.as_deref());
-        ["name", "note", "cpus"].map(|key| value(key).unwrap_or("-")).join(" ")
+        ["memory", "note", "cpus"].map(|key| value(key).unwrap_or("-")).join(" ")
     };
     (first_id..).map_while(spec).map(describe).collect()
 }
@@ -36,7 +36,7 @@ fn check_every_cut(node: &Node, send: impl Fn([&[u8]; 2]) -> [bool; 2]) {
         let vms = created(node, next_id);
         next_id += vms.len() as u64;
         if accepted == [true, true] {
-            assert_eq!(vms, [format!("a{cut:03} one 1"), format!("b{cut:03} twö 2 2")], "cut at {cut}");
+            assert_eq!(vms, ["64M one 1", "96M twö 2 2"], "cut at {cut}");
             whole_count += 1;
         } else {
             // Only a write without a newline is checked before its line has ended.
@@ -87,7 +87,7 @@ fn run(node: &Node, mount: &Path, shell: &str, line: &str) -> bool {
 
 fn job_commands(node: &Node) -> Vec<String> {
     let jobs: Vec<serde_json::Value> = serde_json::from_str(&node.read("jobs/json")).unwrap();
-    jobs.iter().map(|job| job["command"].as_str().unwrap().to_owned()).collect()
+    jobs.iter().map(|job| job["spec"]["cmd"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Each reads numbers, and prints `cmd='echo NUMBER' at=24h`.
