@@ -66,7 +66,7 @@ impl Writers {
         if writer.writes == Writes::Lines && !writer.has_unfinished_line {
             return Completion::Now(Ok(0));
         }
-        if writer.is_killed(closer) {
+        if writer.is_interrupted(closer) {
             return file.write(ABORT_OFFSET, Bytes::new());
         }
         if !writer.has_unfinished_line {
@@ -124,10 +124,12 @@ impl Writers {
 }
 
 impl Writer {
-    /// Whether a flush comes from a killed writer. A child that merely inherited a written file does not count.
-    fn is_killed(&self, closer: Closer) -> bool {
+    /// Whether a flush comes from a writer that was killed, or has failed within a line, as under `set -e`. A child
+    /// that merely inherited a written file does not count.
+    fn is_interrupted(&self, closer: Closer) -> bool {
         let is_writer = self.opener.pid == closer.pid || self.last.is_none_or(|last| last == closer.owner);
-        is_writer && exit_status(closer.pid).is_some_and(|status| status & SIGNAL_MASK != 0)
+        let is_failure = |status: u32| status & SIGNAL_MASK != 0 || (status != 0 && self.has_unfinished_line);
+        is_writer && exit_status(closer.pid).is_some_and(is_failure)
     }
 }
 

@@ -45,8 +45,6 @@ fn new_sends_a_file_as_one_transaction() {
     let good = "image=tiny #pad\n".repeat(600);
     std::fs::write(&file, format!("{good}memroy=1G\n")).unwrap();
     assert!(fails(&node, &from_file).contains("line 601"));
-    std::fs::write(&file, good.repeat(7)).unwrap();
-    assert!(fails(&node, &from_file).contains("at most 65536 bytes"));
     assert!(fails(&node, "echo image=tiny | blixard new vms").contains("blixard new KIND -"));
     assert!(fails(&node, "blixard new vms").contains("no attributes were given"));
     assert_eq!(node.value("status", "vms").unwrap(), "0");

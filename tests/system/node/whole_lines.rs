@@ -87,7 +87,9 @@ fn run(node: &Node, mount: &Path, shell: &str, line: &str) -> bool {
 
 fn job_commands(node: &Node) -> Vec<String> {
     let jobs: Vec<serde_json::Value> = serde_json::from_str(&node.read("jobs/json")).unwrap();
-    jobs.iter().map(|job| job["spec"]["cmd"].as_str().unwrap().to_owned()).collect()
+    jobs.iter()
+        .map(|job| job["spec"]["argv"].as_array().unwrap().last().unwrap().as_str().unwrap().to_owned())
+        .collect()
 }
 
 /// Each reads numbers, and prints `cmd='echo NUMBER' at=24h`.
@@ -151,6 +153,7 @@ fn only_the_last_close_of_the_opener_ends_a_line() {
             r"{ printf delete >&3; (:); printf ' preview=yes' >&3; cat <&3; } 3<> vms/k/call | grep -x done",
             r#"! sh -c 'printf delete; kill -KILL $$' > vms/k/ctl"#,
             r#"! sh -c 'exec > vms/k/ctl; printf delete; kill -TERM $$'"#,
+            r"! sh -ec 'exec > vms/k/ctl; printf delete; false; echo \ preview=yes'",
             // The close returns after the commit.
             r"printf 'set note=a' > vms/k/ctl && grep note=a vms/k/spec",
             r"printf 'set note=b' | cat > vms/k/ctl && grep note=b vms/k/spec",

@@ -15,7 +15,9 @@ fn operations_in_flight_end_with_the_right_contents() {
         ("writing", "", 2),
         ("cloning", "", 1),
     ] {
-        assert_eq!(node.read(&format!("vms/{vm}/wait")), "stopped\n");
+        // The disk that was being written has not arrived.
+        let waited = std::fs::read_to_string(node.mount().join(format!("vms/{vm}/wait"))).ok();
+        assert_eq!(waited.as_deref(), (vm != "writing").then_some("stopped\n"));
         assert_eq!(node.value(&format!("vms/{vm}/status"), "disk-job-error"), None);
         assert_eq!(run(&node, "", &format!("awk 'NR > 1 {{ print $1 }}' vms/{vm}/snapshots/list")), snapshots);
         let check = format!("qemu-io -c 'read -q -P 1 0 1M' -c 'read -q -P {pattern} 1M 1M' ../disk && echo same");
