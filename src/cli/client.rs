@@ -407,10 +407,10 @@ async fn dispatch(connection: &ConnectArgs, client: &Cluster, verb: &ClientComma
             }
             cat(client, paths).await
         }
-        ClientCommand::Write { path, text, wait: None, .. }
+        ClientCommand::Write { path, text, append, wait: None }
             if matches!(text.as_deref(), None | Some("-")) && jobs::input_of(path).is_some() =>
         {
-            jobs::write_input(client, path).await
+            jobs::write_input(client, path, *append).await
         }
         ClientCommand::Write { path, text, append, wait } => {
             files::write(client, path, text.as_deref(), *append, *wait).await

@@ -67,9 +67,9 @@ impl Client {
         wait(handle.write(0, as_written(path, text))).await.map(drop)
     }
 
-    /// `exec 3> PATH`
+    /// `exec 3>> PATH`
     pub fn open_for_writing(&self, path: &str) -> Result<OpenFile, Refusal> {
-        self.open(path, OpenMode { write: true, ..OpenMode::default() }).map(OpenFile)
+        self.open(path, OpenMode { write: true, append: true, ..OpenMode::default() }).map(OpenFile)
     }
 
     /// Writes a request and reads the response from the same open file.

@@ -78,7 +78,7 @@ pub(super) async fn skip_sent_input(
 pub(super) async fn feed_or_cancel(client: &Cluster, job: &str, source: InputSource) -> Result<(), Failure> {
     let path = format!("jobs/{job}/in");
     // Closing the file ends the input, so it stays open until after any cancellation.
-    let file = client.ninep().open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
+    let file = client.ninep().open(&path, open::WRITE_ONLY | open::APPEND).await.map_err(at(&path))?;
     match feed(&file, &path, source).await {
         Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::Busy.errno() => {
             // Either the job has ended without the rest, or another client has closed its input.
@@ -107,9 +107,10 @@ pub(crate) fn input_of(path: &str) -> Option<&str> {
 }
 
 /// `blixard write jobs/ID/in`: streams standard input, which need not fit in one write.
-pub(crate) async fn write_input(client: &Cluster, path: &str) -> Result<(), Failure> {
+pub(crate) async fn write_input(client: &Cluster, path: &str, append: bool) -> Result<(), Failure> {
     check_stdin_size()?;
-    let file = client.ninep().open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+    let flags = if append { open::WRITE_ONLY | open::APPEND } else { open::WRITE_ONLY };
+    let file = client.ninep().open(path, flags).await.map_err(at(path))?;
     let fed = feed(&file, path, (Box::new(tokio::io::stdin()), async { Ok(()) }.boxed())).await;
     // The node knows of its own failures, but would take the close after this one for the end of the input.
     if let (Err(Failure::Input(_)), Some(job)) = (&fed, input_of(path)) {

@@ -23,7 +23,9 @@ const STORED_WRITE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let file = Arc::new(InputFile { open: OpenContext::of(request), cursor: Mutex::default() });
-    let sink = InputSink { file: file.clone(), writable: mode.write };
+    let jobs = &request.state.jobs;
+    let has_part = jobs.input(file.job()).is_some_and(|tail| !tail.is_closed()) && jobs.input_bytes(file.job()) > 0;
+    let sink = InputSink { file: file.clone(), writable: mode.write, would_repeat: has_part && !mode.append };
     Ok(commit::open(OpenContext::of(request), sink, move |offset, count| {
         let file = file.clone();
         Completion::Later(Box::pin(async move { file.open.record_error(file.read(offset, count).await) }))
@@ -33,6 +35,8 @@ pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 struct InputSink {
     file: Arc<InputFile>,
     writable: bool,
+    /// An earlier writer has left a part of the input, and this one starts from the beginning.
+    would_repeat: bool,
 }
 
 struct InputFile {
@@ -116,6 +120,12 @@ impl InputFile {
 
 impl Sink for InputSink {
     async fn write(&mut self, _offset: u64, data: Bytes) -> Result<Progress, WriteError> {
+        // The job may have read that part already, so it cannot be replaced.
+        if self.would_repeat {
+            let message = "invalid write: the job has a part of its input already; append the rest with >>, or \
+                           cancel the job and submit it again";
+            return Err(Refusal::invalid(message).into());
+        }
         let Err(refusal) = self.file.write(&data).await else { return Ok(Progress::Accepted) };
         let job = self.file.job();
         if self.file.open.server.state().jobs.was_cancelled_with_open_input(job) {

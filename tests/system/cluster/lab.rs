@@ -348,7 +348,8 @@ impl Node {
     /// Writes to a tree file in one write(2). A file of lines gets a last newline.
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
         let text = crate::support::as_written(path, text);
-        let mut file = std::fs::File::options().write(true).open(self.mount.join(path))?;
+        let mut file =
+            std::fs::File::options().write(true).append(path.ends_with("/in")).open(self.mount.join(path))?;
         assert_eq!(file.write(&text)?, text.len());
         Ok(())
     }

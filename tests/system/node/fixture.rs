@@ -220,7 +220,8 @@ impl Node {
     /// Writes to a tree file in one write(2). A file of lines gets a last newline.
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
         let text = crate::support::as_written(path, text);
-        let mut file = std::fs::File::options().write(true).open(self.mount().join(path))?;
+        let mut file =
+            std::fs::File::options().write(true).append(path.ends_with("/in")).open(self.mount().join(path))?;
         let n = file.write(&text)?;
         assert_eq!(n, text.len(), "a short write to {path}");
         Ok(())

@@ -454,7 +454,8 @@ fn a_disconnected_writer_ends_no_input_and_leaves_the_old_routes() {
     assert_ne!(node.read("jobs/routes"), "# old\n");
     drop(client);
     wait_for("the rollback", || node.read("jobs/routes") == "# old\n");
-    node.write("jobs/1/in", &"x".repeat(4096)).unwrap();
+    assert!(!node.shell("sh", "echo from the start > jobs/1/in").status.success());
+    assert!(node.shell("sh", "head -c 4096 /dev/zero >> jobs/1/in").status.success());
     wait_for("the end of the input", || node.value("jobs/1/status", "input").as_deref() == Some("8K"));
 }
 

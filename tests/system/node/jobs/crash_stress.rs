@@ -140,7 +140,7 @@ impl Client<'_> {
                 "the {} input bytes of job {id} differ from those written",
                 accepted.len()
             );
-            let mut file = std::fs::File::options().write(true).open(&path)?;
+            let mut file = std::fs::File::options().append(true).open(&path)?;
             for part in input[accepted.len()..].chunks(20_000) {
                 // An interrupted write is not repeated blindly; the retry reads `in` again.
                 let written = file.write(part)?;

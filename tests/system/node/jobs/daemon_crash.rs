@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 
 /// Opens a tree file for writing.
 fn open_for_write(node: &Node, path: &str) -> std::fs::File {
-    std::fs::File::options().write(true).open(node.mount().join(path)).unwrap()
+    std::fs::File::options().append(true).open(node.mount().join(path)).unwrap()
 }
 
 /// Starts a job that prints `begun`, waits for a line of input, and then runs `then`.

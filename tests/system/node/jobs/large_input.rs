@@ -57,7 +57,7 @@ fn megabytes_reach_the_job_across_a_crash_and_are_removed_afterwards() {
     assert!(read_bytes(&node, &format!("jobs/{id}/in")) == data[..3 * MIB], "every acknowledged byte is kept");
     assert_eq!(node.value(&format!("jobs/{id}/status"), "input").as_deref(), Some("3M so far"));
     assert_eq!(blobs(&node).len(), 2);
-    std::fs::write(input_path(&node, id), &data[3 * MIB..]).unwrap();
+    std::fs::File::options().append(true).open(input_path(&node, id)).unwrap().write_all(&data[3 * MIB..]).unwrap();
     assert_eq!((final_state(&node, id), job_stdout(&node, id)), ("succeeded".to_owned(), checksum(&data)));
     wait_for("the removal of the blobs", || blobs(&node).is_empty());
     delete_jobs_and_assert_clean(&node);
