@@ -201,14 +201,17 @@ impl Target {
         }
         let has_newline = !batches.is_empty();
         let is_whole_text = writer.lines_done == 0 && writer.buffer.unfinished().is_none() && unfinished.is_none();
-        let transactions: Vec<Batch> = batches.into_iter().flat_map(|batch| self.transactions(batch)).collect();
-        let may_skip_blank = !is_whole_text || transactions.len() > 1;
-        for batch in transactions {
-            // A clone file refuses a text without attributes, but a part of a text may have only comments.
-            if !(may_skip_blank && is_blank(&batch.text)) {
-                self.file.write_lines(writer.lines(batch.text)).resolve().await?;
+        let may_skip_blank = !is_whole_text || batches.len() > 1;
+        for batch in batches {
+            let parts = self.transactions(batch, writer).await?;
+            let may_skip_blank = may_skip_blank || parts.len() > 1;
+            for part in parts {
+                // A clone file refuses a text without attributes, but a part of a text may have only comments.
+                if !(may_skip_blank && is_blank(&part.text)) {
+                    self.file.write_lines(writer.lines(part.text)).resolve().await?;
+                }
+                writer.lines_done += part.line_count;
             }
-            writer.lines_done += batch.line_count;
         }
         let Some(line) = unfinished else { return Ok(()) };
         writer.is_buffered |= has_newline;
@@ -220,14 +223,16 @@ impl Target {
     }
 
     /// A batch is one transaction, unless the log would refuse that for its size.
-    fn transactions(&self, batch: Batch) -> Vec<Batch> {
-        let (Purpose::Creation(new) | Purpose::BulkCreation(new)) = &self.purpose else { return vec![batch] };
+    async fn transactions(&self, batch: Batch, writer: &Writer) -> Result<Vec<Batch>, Refusal> {
+        let (Purpose::Creation(new) | Purpose::BulkCreation(new)) = &self.purpose else { return Ok(vec![batch]) };
         let is_small = batch.text.len() <= SMALL_BATCH_BYTES;
-        if is_small || !new.exceeds_one_entry(&Lines::alone(batch.text.clone().into())) {
-            return vec![batch];
+        if is_small || !new.exceeds_one_entry(&writer.lines(batch.text.clone())) {
+            return Ok(vec![batch]);
         }
+        // A bad line must still leave the whole batch undone.
+        self.rehearse(writer.lines(batch.text.clone())).await.map_err(|refusal| self.record(refusal))?;
         let mut buffer = LineBuffer::default();
-        batch.text.chunks(SMALL_BATCH_BYTES).flat_map(|part| buffer.push(part)).collect()
+        Ok(batch.text.chunks(SMALL_BATCH_BYTES).flat_map(|part| buffer.push(part)).collect())
     }
 
     async fn refuse_long_line(&self, line: Lines) -> Result<(), Refusal> {
