@@ -19,6 +19,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+/// The variable that names the directory of a container image whose new files are results of the job. It is no
+/// attribute, because an older agent would refuse that.
+pub const WORKDIR_VARIABLE: &str = "BLIXARD_WORKDIR";
+
 pub const CONFIG_OFFSET: u64 = 512;
 /// A job's request to a guest, of at most 64 KiB, may repeat it.
 pub const CONFIG_BYTES_MAX: usize = 32 << 10;

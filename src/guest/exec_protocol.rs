@@ -2,10 +2,6 @@
 
 use blixard_text::{Refusal, attrs, attrs::quote, size};
 
-/// The variable that names the directory of a container image whose new files are results of the job. It is no
-/// attribute, because an older agent would refuse that.
-pub const WORKDIR_VARIABLE: &str = "BLIXARD_WORKDIR";
-
 /// A command to run in a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuestCommandSpec {

@@ -23,7 +23,7 @@ pub use simulated::{SIMULATED, SimulatedAdapter};
 pub use vm::{PoolAdapter, SharedVmAdapter, VmAdapter};
 
 use async_trait::async_trait;
-use blixard_guest::exec_protocol::WORKDIR_VARIABLE;
+use blixard_guest::container::WORKDIR_VARIABLE;
 use bytes::Bytes;
 use secrets::AttemptSecret;
 use serde::{Deserialize, Serialize};

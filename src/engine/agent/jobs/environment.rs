@@ -7,8 +7,7 @@ use blixard_engine_adapters::{AdapterError, JobBootImage};
 use blixard_engine_hypervisor::HypervisorError;
 use blixard_engine_state::vm::usable_secrets;
 use blixard_engine_state::{AccessTarget, InputMode, Isolation, Job, JobSpec, Permission, State};
-use blixard_guest::container::ContainerConfig;
-use blixard_guest::exec_protocol::WORKDIR_VARIABLE;
+use blixard_guest::container::{ContainerConfig, WORKDIR_VARIABLE};
 use blixard_text::size;
 use blixard_util::blocking;
 

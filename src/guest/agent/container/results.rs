@@ -7,7 +7,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
-use blixard_guest::exec_protocol::{GuestCommandSpec, WORKDIR_VARIABLE};
+use blixard_guest::container::WORKDIR_VARIABLE;
+use blixard_guest::exec_protocol::GuestCommandSpec;
 
 use super::{CHANGES_DIR, is_job};
 
