@@ -1,12 +1,12 @@
 //! A session's side of requests that block: deferring them, flushing them, and replying when they end.
 
 use super::error::RequestError;
-use super::pending::{CompletedRequest, RequestFuture, RequestKind, RequestResult};
+use super::pending::{CompletedRequest, Listing, RequestFuture, RequestKind, RequestResult};
 use super::responder::Responder;
 use super::session::NinepSession;
 use blixard_fs_tree::{Completion, DirEntry, Stat};
 use blixard_ninep::frame::FrameWriter;
-use blixard_ninep::{Malformed, Reply};
+use blixard_ninep::{Dialect, Malformed, Reply};
 use blixard_text::{Code, Refusal};
 use futures::future::{Aborted, BoxFuture};
 use std::task::{Context, Poll};
@@ -43,34 +43,36 @@ impl NinepSession {
         self.check_can_defer(RequestKind::Stat)?;
         let work: RequestFuture = Box::pin(async move {
             let stat = stat.await?;
-            Ok(RequestResult::Reply(Box::new(move |_, responder| send(&stat, responder))))
+            Ok(RequestResult::Reply(Box::new(move |responder| send(&stat, responder))))
         });
         self.defer(tag, RequestKind::Stat, None, work)
     }
 
-    /// Runs `list` once the entries that another node has for this directory are known.
-    pub(super) fn with_remote_entries<F>(
-        &mut self,
-        fid: u32,
-        responder: &mut Responder<'_>,
-        list: F,
-    ) -> Result<(), RequestError>
-    where
-        F: FnOnce(&mut NinepSession, Vec<DirEntry>, &mut Responder<'_>) -> Result<(), RequestError> + Send + 'static,
-    {
-        let directory = self.fids.get(fid)?.directory()?;
+    /// Lists a directory once the entries that another node has for it are known.
+    pub(super) fn list(&mut self, listing: Listing, responder: &mut Responder<'_>) -> Result<(), RequestError> {
+        let directory = self.fids.get(listing.fid)?.directory()?;
         let asking = match self.tree.remote_entries(&directory.caller, directory.qid_path) {
-            Completion::Now(remote) => return list(self, remote?, responder),
+            Completion::Now(remote) => return self.send_listing(listing, remote?, responder),
             Completion::Later(asking) => asking,
         };
         // As a read, it is cancelled with its fid.
         let kind = RequestKind::Read { count: 0 };
         self.check_can_defer(kind)?;
-        let work: RequestFuture = Box::pin(async move {
-            let remote = asking.await?;
-            Ok(RequestResult::Reply(Box::new(move |session, responder| list(session, remote, responder))))
-        });
-        self.defer(responder.tag, kind, Some(fid), work)
+        let work: RequestFuture = Box::pin(async move { Ok(RequestResult::RemoteEntries(listing, asking.await?)) });
+        self.defer(responder.tag, kind, Some(listing.fid), work)
+    }
+
+    fn send_listing(
+        &mut self,
+        Listing { fid, offset, count }: Listing,
+        remote: Vec<DirEntry>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
+        if responder.dialect == Dialect::L {
+            self.readdir(fid, offset, count, remote, responder)
+        } else {
+            self.read_directory(fid, offset, count, remote, responder)
+        }
     }
 
     /// Checks that the limits allow this request to be deferred, in case it blocks.
@@ -122,7 +124,8 @@ impl NinepSession {
             (RequestResult::Wrote(count), _) => responder.send_write(count),
             (RequestResult::Removed, RequestKind::Unlinkat) => responder.send(&Reply::Unlinkat {}),
             (RequestResult::Removed, _) => responder.send(&Reply::Remove {}),
-            (RequestResult::Reply(send), _) => send(self, responder),
+            (RequestResult::Reply(send), _) => send(responder),
+            (RequestResult::RemoteEntries(listing, remote), _) => self.send_listing(listing, remote, responder),
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::error::{RequestError, frontend_error};
 use super::fids::{DirCursor, Fid, OpenFid};
-use super::pending::{RequestFuture, RequestKind, RequestResult, SendReply};
+use super::pending::{Listing, RequestFuture, RequestKind, RequestResult, SendReply};
 use super::responder::{Responder, qid, qid_kind};
 use super::session::NinepSession;
 use super::short_reads::ShortReads;
@@ -98,9 +98,7 @@ impl NinepSession {
         let fid = self.fids.get(number)?;
         // Only 9P2000.L has Treaddir. The older dialects list a directory by reading it.
         if responder.dialect != Dialect::L && matches!(fid.open, Some(OpenFid::Directory(_))) {
-            return self.with_remote_entries(number, responder, move |session, remote, to| {
-                session.read_directory(number, offset, count, remote, to)
-            });
+            return self.list(Listing { fid: number, offset, count }, responder);
         }
         let OpenFile { handle, mode, .. } = open_file_of(fid, number)?;
         if !mode.read {
@@ -184,7 +182,7 @@ impl NinepSession {
                 responder.send(&reply)
             }
             Completion::Later(wait) => {
-                let send: SendReply = Box::new(move |_, responder| responder.send(&reply));
+                let send: SendReply = Box::new(move |responder| responder.send(&reply));
                 let work = keep_open_during(file, wait, |_| RequestResult::Reply(send));
                 self.defer(responder.tag, RequestKind::Write { count: 0 }, None, work)
             }

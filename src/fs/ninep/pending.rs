@@ -3,7 +3,7 @@
 use super::error::RequestError;
 use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
 use super::responder::Responder;
-use super::session::NinepSession;
+use blixard_fs_tree::DirEntry;
 use blixard_text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, Aborted, BoxFuture};
@@ -19,9 +19,19 @@ pub(super) enum RequestResult {
     Wrote(usize),
     Removed,
     Reply(SendReply),
+    /// The entries that another node has for this listing.
+    RemoteEntries(Listing, Vec<DirEntry>),
 }
 
-pub(super) type SendReply = Box<dyn FnOnce(&mut NinepSession, &mut Responder<'_>) -> Result<(), RequestError> + Send>;
+/// A Treaddir, or a Tread of a directory.
+#[derive(Clone, Copy)]
+pub(super) struct Listing {
+    pub fid: u32,
+    pub offset: u64,
+    pub count: u32,
+}
+
+pub(super) type SendReply = Box<dyn FnOnce(&mut Responder<'_>) -> Result<(), RequestError> + Send>;
 
 pub(super) type RequestFuture = BoxFuture<'static, Result<RequestResult, Refusal>>;
 

@@ -5,7 +5,7 @@ use super::error::{RequestError, frontend_error, lookup_error};
 use super::error_strings;
 use super::fids::{Fid, FidTable};
 use super::peer::Peer;
-use super::pending::PendingRequests;
+use super::pending::{Listing, PendingRequests};
 use super::responder::{Responder, is_tracing, trace};
 use blixard_fs_tree::sessions::SessionInfo;
 use blixard_fs_tree::{Caller, CreateKind, Tree};
@@ -149,9 +149,7 @@ impl NinepSession {
             Lopen { fid, flags } => self.lopen(fid, flags, responder),
             Read { fid, offset, count } => self.read(fid, offset, count, responder),
             Write { fid, offset, data } => self.write(fid, offset, data.0, responder),
-            Readdir { fid, offset, count } => self.with_remote_entries(fid, responder, move |session, remote, to| {
-                session.readdir(fid, offset, count, remote, to)
-            }),
+            Readdir { fid, offset, count } => self.list(Listing { fid, offset, count }, responder),
             Clunk { fid } => self.clunk(fid, responder),
             Remove { fid } => self.remove(fid, responder),
             Unlinkat { dirfid, name, flags } => self.unlinkat(dirfid, name, flags, responder),
