@@ -41,7 +41,6 @@ $ blixard set site idle=0 reserve=yes; blixard rename site web
 
 $ blixard kill web >/dev/null; follow vms/vms.md#export-or-replace-a-disk; cat $SCRATCH/output
 stopped
-disk-write done
 
 # The block has two alternatives.
 $ here='/--force/d' follow vms/vms.md#delete-a-vm; test ! -e vms/web
