@@ -101,7 +101,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     .default_text("open if a single job's number is read back, else none"),
     row("timeout", routable!(timeout_ms, Optional(Duration(1..=30 * DAY_MS))), "how long an attempt may run")
         .json_key("timeout_ms")
-        .default_text("no limit; with every=, the interval or 1d, whichever is longer"),
+        .default_text("no limit; for a schedule, the interval or 1d, whichever is longer"),
     row("grace", fixed!(grace_ms, Duration(0..=600_000)), "how long it may take to exit after SIGTERM")
         .json_key("grace_ms"),
     row("deadline", Storage::Fixed(&DEADLINE), "when it must have ended: a time, or a duration from now"),
@@ -152,7 +152,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row("priority", fixed!(priority, Number(0..=PRIORITY_MAX)), "the order among ready jobs"),
     row("keep", fixed!(keep_ms, Duration(0..=365 * DAY_MS)), "how long its result and output are kept")
         .json_key("keep_ms")
-        .default_text("7d; 1d with every=, and for a guest's job"),
+        .default_text("7d; 1d for a schedule, and for a guest's job"),
     row("need", fixed!(need, Labels), "run only on nodes that have all of these labels"),
     row("node", fixed!(node, Optional(Name)), "run only on this node"),
     row(
@@ -196,7 +196,7 @@ pub(super) const ROWS: &[Attribute<JobSpec, JobRequest>] = &[
     row(
         "input-id",
         Storage::External { form: "TEXT", is_settable: false },
-        "with id=, identifies the input, as a checksum does; a repeat with another value is refused",
+        "identifies the input, as a checksum does; a repeated key with another value is refused",
     )
     .since(RULES_SAFE_DEFAULTS),
     row(
